@@ -58,7 +58,8 @@ pub(crate) fn benches(c: &mut Criterion) {
         }
         group.throughput(Throughput::Elements(1));
         for streams in [1_000, 1_000_000] {
-            let (batch, count) = (batch(1, 256), scaled(streams, 10));
+            let batch = batch(1, 256);
+            let count = scaled(streams, 10);
             let log = LazyCell::new(|| TempLog::with_size(64, &batch, count).reopen(&options));
             let mut rng = fastrand::Rng::with_seed(1);
             group.bench_function(format!("{name}/streams={streams}"), |b| {

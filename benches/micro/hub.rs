@@ -37,7 +37,8 @@ fn subscribe(log: &Log, subscribers: u64, after: SeqId, records: u64) -> mpsc::R
     let (tx, rx) = mpsc::channel();
     let delivered = Arc::new(AtomicU64::new(0));
     for _ in 0..subscribers {
-        let (tx, delivered) = (tx.clone(), Arc::clone(&delivered));
+        let tx = tx.clone();
+        let delivered = Arc::clone(&delivered);
         log.stream(stream(0))
             .subscribe(unsynced().start(Start::After(after)), move |batch| {
                 let count = batch.len() as u64;

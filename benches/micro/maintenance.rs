@@ -74,7 +74,8 @@ fn crash_image(dir: &Path) -> TempDir {
     let segments = names.iter().filter(|name| name.to_string_lossy().ends_with(".segment"));
     let old_segments: Vec<_> = segments.rev().skip(COPIED_SEGMENTS).collect();
     for name in &names {
-        let (from, to) = (dir.join(name), image.path().join(name));
+        let from = dir.join(name);
+        let to = image.path().join(name);
         if old_segments.contains(&name) {
             fs::hard_link(from, to).unwrap();
         } else if let Err(error) = fs::copy(from, to) {

@@ -47,7 +47,8 @@ fn single_stream(c: &mut Criterion) {
     const RECORDS: u64 = 100;
     let mut group = c.benchmark_group("stream_read");
     for streams in [1, scaled(10_000, 10)] {
-        let (source, fork) = (stream(streams / 2), stream(streams));
+        let source = stream(streams / 2);
+        let fork = stream(streams);
         let log = LazyCell::new(|| {
             let log = TempLog::new(&buffered());
             log.fill(&batch(1, 256), streams * RECORDS, streams);

@@ -52,7 +52,8 @@ async fn produce(collection: &Collection) -> Result<()> {
 
 async fn consume(collection: Collection, mut batches: BatchStream) -> Result<()> {
     let mut progress = tokio::time::interval(Duration::from_secs(1));
-    let (mut records, mut bytes) = (0, 0);
+    let mut records = 0;
+    let mut bytes = 0;
     while records < BATCHES * BATCH_SIZE {
         // If the timer fires first, `try_next` is cancelled, which loses no records.
         let batch = tokio::select! {

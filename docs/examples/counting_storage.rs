@@ -36,7 +36,9 @@ fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         let storage =
             CountingStorage { inner: DiskStorage::create(directory.path())?, counts: Arc::clone(&counts) };
         let ingest = IngestOptions::new().open_storage(Arc::new(storage))?;
-        let (before, started, batches_per_producer) = (counts.load(), Instant::now(), 640 / producers);
+        let before = counts.load();
+        let started = Instant::now();
+        let batches_per_producer = 640 / producers;
         thread::scope(|scope| {
             let produce = |producer: u128| {
                 let collection = StreamId::from_u128(producer);
@@ -50,7 +52,8 @@ fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
                 .into_iter()
                 .try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })?;
-        let (syncs, bytes) = (counts.load().0 - before.0, counts.load().1 - before.1);
+        let syncs = counts.load().0 - before.0;
+        let bytes = counts.load().1 - before.1;
         let batches = batches_per_producer * producers;
         println!(
             "{producers:>9} {batches:>8} {syncs:>7} {:>12.1} {bytes:>14} {:>9.1?}",

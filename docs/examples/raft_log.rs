@@ -147,7 +147,8 @@ impl<C: RaftTypeConfig> LogStore<C> {
 impl<C: RaftTypeConfig> RaftLogReader<C> for LogStore<C> {
     async fn try_get_log_entries<R: RangeBounds<u64>>(&mut self, range: R) -> io::Result<Vec<C::Entry>> {
         // The lock keeps a purge from removing the records while we read them.
-        let (stream, state) = (self.stream.clone(), Arc::clone(&self.state).read_owned().await);
+        let stream = self.stream.clone();
+        let state = Arc::clone(&self.state).read_owned().await;
         let entries = state.entries.range((range.start_bound(), Bound::Unbounded));
         let offsets: Vec<_> =
             entries.take_while(|(index, _)| range.contains(index)).map(|(_, e)| e.1).collect();

@@ -73,7 +73,8 @@ impl VectorIndex {
     ) -> Result<VectorIndex> {
         let collection = ingest.collection(collection);
         let state = State::load(&*files, dimensions)?;
-        let (start, mut unsaved) = (Start::After(state.applied), 0);
+        let start = Start::After(state.applied);
+        let mut unsaved = 0;
         let state = Arc::new(Mutex::new(state));
 
         // The cursor keeps unsaved records from being purged. It does not say where to resume, because a
@@ -81,7 +82,8 @@ impl VectorIndex {
         let cursor = collection.cursor("vector-index");
         cursor.open()?;
 
-        let (shared, source) = (Arc::clone(&state), collection.clone());
+        let shared = Arc::clone(&state);
+        let source = collection.clone();
         let subscription = collection.subscribe(start, move |records| {
             let mut state = shared.lock();
             for record in records {
@@ -129,7 +131,8 @@ impl State {
         if entry.seq_id <= self.applied {
             return Ok(());
         }
-        let (id, key) = (entry.record.id(), entry.log_offset.0);
+        let id = entry.record.id();
+        let key = entry.log_offset.0;
         // As in Chroma, adding an existing ID or updating a missing one does nothing.
         match (entry.record.operation(), self.keys.contains_key(id), entry.record.embedding()) {
             (Operation::Delete, ..) => self.remove(id)?,
@@ -179,7 +182,8 @@ impl State {
     }
 
     fn load(files: &dyn Storage, dimensions: usize) -> Result<State> {
-        let (metric, quantization) = (MetricKind::Cos, ScalarKind::F32);
+        let metric = MetricKind::Cos;
+        let quantization = ScalarKind::F32;
         let graph =
             usearch::Index::new(&IndexOptions { dimensions, metric, quantization, ..<_>::default() })?;
         let (applied, keys): (u64, HashMap<String, u64>) = match files.open("index", Access::Read) {

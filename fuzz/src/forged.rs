@@ -46,7 +46,8 @@ fn stream(value: u16) -> [u8; 16] {
 /// the records.
 pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
     let [action, file, low, high, field, kind, value_low, value_high] = forgery;
-    let (item, value) = (u16::from_le_bytes([low, high]), u16::from_le_bytes([value_low, value_high]));
+    let item = u16::from_le_bytes([low, high]);
+    let value = u16::from_le_bytes([value_low, value_high]);
     let mut names = crate::file_names(storage);
     names.retain(|name| {
         name.ends_with(".segment") || name.ends_with(".index") || name.starts_with("checkpoint-")

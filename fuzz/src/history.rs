@@ -178,7 +178,8 @@ impl Model {
 
     /// Forks a stream from one of its live records. The log rejects a target that is already in use.
     fn fork(&mut self, log: &Log, argument: u8) {
-        let (source, target) = (stream_id(argument), stream_id(argument / 4));
+        let source = stream_id(argument);
+        let target = stream_id(argument / 4);
         let live = self.state.live.get(&source).cloned().unwrap_or_default();
         let Some(skipped) = usize::from(argument / 16).checked_rem(live.len()) else { return };
         if log.stream(source).fork(target, self.records[&live[skipped]].log_offset).is_err() {

@@ -69,7 +69,8 @@ fn used_len(mut bytes: &[u8]) -> usize {
 ///
 /// Panics if the reader does not terminate. Each step consumes at least 8 of the log's `bytes` bytes.
 pub fn read_all(log: &Log, bytes: usize) -> (Vec<Record>, usize) {
-    let (mut records, mut errors) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut errors = 0;
     let max_steps = bytes / 4 + 1000;
     for record in log.reader(..).unwrap() {
         match record {

@@ -115,7 +115,8 @@ mod tests {
     #[test]
     fn verify_ignores_order_but_rejects_missing_duplicate_and_corrupt_records() {
         let data = Dataset::new(64);
-        let (first, second) = (data.record(0), data.record(1));
+        let first = data.record(0);
+        let second = data.record(1);
         let verify = |records: &[&[u8]]| data.verify(&mut FixedRecords(records), [0..1, 1..2]);
         verify(&[second, first]).unwrap();
         verify(&[first]).unwrap_err();

@@ -65,7 +65,8 @@ impl<W> GroupCommit<W> {
             state.staged.lengths.push(record.len());
         }
         let number = state.started_groups;
-        let (this_group, next_group) = (&self.committed[number % 2], &self.committed[(number + 1) % 2]);
+        let this_group = &self.committed[number % 2];
+        let next_group = &self.committed[(number + 1) % 2];
         loop {
             if let Some(error) = &state.error {
                 next_group.notify_all();

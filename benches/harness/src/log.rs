@@ -143,7 +143,8 @@ impl Engine for LogEngine {
             let stream = &streams[index];
             batch.clear();
             records.iter().for_each(|record| batch.push(record));
-            let (appended, mut read) = (stream.append(&batch)?, 0);
+            let appended = stream.append(&batch)?;
+            let mut read = 0;
             let first = appended.first_log_offset;
             match appended.last_log_offset() {
                 Some(last) if last > first => {

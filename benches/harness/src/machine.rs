@@ -110,7 +110,8 @@ mod tests {
     fn detects_whether_ext4_has_a_journal() {
         let sysfs = tempfile::tempdir().unwrap();
         let add = |number: &str, name: &str, task: &str| {
-            let (links, ext4) = (sysfs.path().join("dev/block"), sysfs.path().join("fs/ext4").join(name));
+            let links = sysfs.path().join("dev/block");
+            let ext4 = sysfs.path().join("fs/ext4").join(name);
             fs::create_dir_all(&links).and_then(|()| fs::create_dir_all(&ext4)).unwrap();
             std::os::unix::fs::symlink(format!("../../devices/block/{name}"), links.join(number)).unwrap();
             fs::write(ext4.join("journal_task"), task).unwrap();

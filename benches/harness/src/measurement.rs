@@ -189,7 +189,9 @@ impl TimedLoop<'_> {
         purge_interval: usize,
     ) -> Result<Measurement> {
         const STREAMS: usize = 32;
-        let (mut queue, mut batch, mut turn) = (engine.queue(STREAMS)?, Vec::new(), 0);
+        let mut queue = engine.queue(STREAMS)?;
+        let mut batch = Vec::new();
+        let mut turn = 0;
         self.run(records, || {
             batch.clear();
             batch.extend((turn * records..).take(records).map(|index| self.data.record(index)));

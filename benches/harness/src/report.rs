@@ -182,7 +182,8 @@ pub(crate) struct Summary {
 impl Summary {
     fn new(mut values: Vec<f64>) -> Option<Self> {
         values.sort_by(f64::total_cmp);
-        let (min, max) = (*values.first()?, *values.last()?);
+        let min = *values.first()?;
+        let max = *values.last()?;
         Some(Self { min, median: values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]), max })
     }
 }
@@ -211,7 +212,8 @@ mod tests {
         let mut samples = Vec::new();
         for &(engine, metric, values) in rows {
             for (round, &value) in values.iter().enumerate() {
-                let (workload, engine) = ("test".to_owned(), engine.to_owned());
+                let workload = "test".to_owned();
+                let engine = engine.to_owned();
                 samples.push(Sample { workload, record_bytes: 2048, engine, round, metric, value });
             }
         }

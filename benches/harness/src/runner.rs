@@ -171,9 +171,11 @@ impl Runner<'_> {
         verify: bool,
     ) -> Result<Measurement> {
         let Settings { append_bytes, warm_up_time, measurement_time, .. } = self.settings;
-        let (durable, producers, batch) =
-            (workload.is_durable(), workload.producers(), workload.batch_records());
-        let (record_bytes, in_flight) = (self.data.record_bytes, workload.batches_in_flight());
+        let durable = workload.is_durable();
+        let producers = workload.producers();
+        let batch = workload.batch_records();
+        let record_bytes = self.data.record_bytes;
+        let in_flight = workload.batches_in_flight();
         let timed_loop = TimedLoop { max_records: self.records_in(append_bytes), ..timed_loop };
         let warm_up = TimedLoop {
             duration: warm_up_time,

@@ -18,7 +18,8 @@ impl ServerUsage {
     /// Returns `None` if `/proc` is unavailable. See `proc_pid_stat(5)` and `proc_pid_status(5)`.
     pub(crate) fn read(pid: u32) -> Option<Self> {
         let [stat, status] = ["stat", "status"].map(|name| fs::read_to_string(format!("/proc/{pid}/{name}")));
-        let (stat, status) = (stat.ok()?, status.ok()?);
+        let stat = stat.ok()?;
+        let status = status.ok()?;
         let user_and_system = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
         let ticks: f64 = user_and_system.map(|ticks| ticks.parse::<f64>().ok()).sum::<Option<_>>()?;
         let memory_kib = status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse().ok()?;

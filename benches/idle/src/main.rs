@@ -12,7 +12,8 @@ fn report(scenario: &str, directory: &Path) {
     std::thread::sleep(IDLE_TIME);
     let Footprint { threads, descriptors, disk_bytes } = Footprint::measure(directory);
     // The main thread does not belong to the logs.
-    let (threads, mib) = (threads - 1, disk_bytes as f64 / f64::from(1 << 20));
+    let threads = threads - 1;
+    let mib = disk_bytes as f64 / f64::from(1 << 20);
     println!("| {scenario} | {threads} | {descriptors} | {mib:.1} |");
 }
 

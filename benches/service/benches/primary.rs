@@ -30,11 +30,12 @@ async fn measure(replicas: &[Replica], collections: usize, batch: usize, duratio
         metadata: None,
         operation: Operation::Upsert.into(),
     };
-    let (start, mut clients) = (Instant::now(), JoinSet::new());
+    let start = Instant::now();
+    let mut clients = JoinSet::new();
     for collection in (0..collections).cycle().take(CLIENTS) {
         let mut client = replicas[collection % replicas.len()].client.clone();
-        let (collection_id, records) =
-            (stream(collection as u64).to_string(), (0..batch).map(record).collect());
+        let collection_id = stream(collection as u64).to_string();
+        let records = (0..batch).map(record).collect();
         let request =
             PushLogsRequest { collection_id, records, database_name: "default".into(), ..Default::default() };
         clients.spawn(async move {
@@ -49,13 +50,15 @@ async fn measure(replicas: &[Replica], collections: usize, batch: usize, duratio
 }
 
 async fn run(location: &str, rounds: usize, duration: Duration) {
-    let (sysdb, mut replicas) = (start_sysdb().unwrap(), Vec::new());
+    let sysdb = start_sysdb().unwrap();
+    let mut replicas = Vec::new();
     for _ in 0..4 {
         replicas.push(Replica::start(location, sysdb).await);
         // This opens its connections, and checks the collections.
         measure(&replicas[replicas.len() - 1..], CLIENTS, 1, duration / 2).await;
     }
-    let (mut rates, start) = (LAYOUTS.map(|_| BATCHES.map(|_| Vec::new())), Instant::now());
+    let mut rates = LAYOUTS.map(|_| BATCHES.map(|_| Vec::new()));
+    let start = Instant::now();
     let cpu_seconds = |replicas: &mut [Replica]| replicas.iter_mut().map(Replica::cpu_seconds).sum::<f64>();
     let before = cpu_seconds(&mut replicas);
     for round in 1..=rounds {

@@ -103,7 +103,8 @@ impl RemoteBackend {
             timeout_ms: Some(u32::MAX),
             ..Default::default()
         };
-        let (size, limit) = (request.encoded_len() as u64, self.max_message_bytes);
+        let size = request.encoded_len() as u64;
+        let limit = self.max_message_bytes;
         if size > limit {
             return Err(LogError::Limit { resource: Resource::BatchBytes, size, limit }.into());
         }
@@ -126,7 +127,8 @@ impl RemoteBackend {
         rx: oneshot::Receiver<Result<Appended>>,
         receipt: Receipt,
     ) -> impl Future<Output = Result<Appended>> + use<> {
-        let (cache, address) = (Arc::clone(&self.cache), self.info.address.clone());
+        let cache = Arc::clone(&self.cache);
+        let address = self.info.address.clone();
         async move {
             let closed = |_| Error::OutcomeUnknown { address, reason: "the client was closed".to_owned() };
             let result = rx.await.map_err(closed)?;
@@ -289,7 +291,9 @@ impl Backend for RemoteBackend {
         update: CursorUpdate,
         generation: u64,
     ) -> Result<CursorState> {
-        let (collection, name, generation) = (id.to_string(), name.to_owned(), Some(generation));
+        let collection = id.to_string();
+        let name = name.to_owned();
+        let generation = Some(generation);
         let state = match update {
             CursorUpdate::Advance(SeqId(seq_id)) => {
                 let request = v1::MoveCursorRequest { collection, name, seq_id, generation };
@@ -309,7 +313,8 @@ impl Backend for RemoteBackend {
 
     fn set_attribute(&self, id: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
         self.barrier(id)?;
-        let (key, value) = (key.to_owned(), value.map(Bytes::copy_from_slice));
+        let key = key.to_owned();
+        let value = value.map(Bytes::copy_from_slice);
         let request = v1::SetAttributeRequest { collection: id.to_string(), key, value };
         call!(self.rpc, NonIdempotent, set_attribute(request)).map(drop)
     }
@@ -355,7 +360,8 @@ impl Backend for RemoteBackend {
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
         self.barrier(source)?;
         self.barrier(target)?;
-        let (source, target) = (source.to_string(), target.to_string());
+        let source = source.to_string();
+        let target = target.to_string();
         let request = v1::ForkRequest { source, target, from_log_offset: from.0 };
         Ok(LogOffset(call!(self.rpc, NonIdempotent, fork(request))?.log_offset))
     }

@@ -72,7 +72,8 @@ pub(crate) struct RpcClient {
 impl RpcClient {
     /// Creates a client, which connects on its first request.
     pub(crate) fn new(address: &str, options: &ClientOptions) -> Result<Self> {
-        let (endpoint, authorization) = (options.endpoint(address)?, options.authorization()?);
+        let endpoint = options.endpoint(address)?;
+        let authorization = options.authorization()?;
         // The tasks of one connection mostly run in sequence, so a second worker would only add wakeups.
         let runtime = Runtime::new("stratalog-client", 1)?;
         let client = IngestClient::new(runtime.run(async move { endpoint.connect_lazy() })?)
@@ -158,7 +159,8 @@ impl RpcClient {
         Resp: Send + 'static,
         F: Future<Output = Result<Response<Resp>, Status>> + Send,
     {
-        let (rpc, cancellation) = (Arc::clone(self), Cancellation::current());
+        let rpc = Arc::clone(self);
+        let cancellation = Cancellation::current();
         self.runtime.run(async move { rpc.retry(effect, &cancellation, message, call).await })?
     }
 
@@ -174,7 +176,8 @@ impl RpcClient {
         F: Future<Output = Result<Response<Resp>, Status>>,
     {
         let deadline = Instant::now() + self.deadline;
-        let (mut delays, mut may_have_arrived) = (backoff(), false);
+        let mut delays = backoff();
+        let mut may_have_arrived = false;
         let mut id = matches!(effect, Effect::NonIdempotent | Effect::Maintenance).then(RequestId::random);
         // The instances that may have executed the call, as of the first attempt with an unknown outcome.
         let mut recipients = String::new();
@@ -290,7 +293,8 @@ impl RpcClient {
     }
 
     fn no_response(&self, effect: Effect, status: &Status, may_have_arrived: bool) -> Error {
-        let (address, reason) = (self.address.clone(), describe(status));
+        let address = self.address.clone();
+        let reason = describe(status);
         if may_have_arrived && effect != Effect::ReadOnly {
             Error::OutcomeUnknown { address, reason }
         } else {

@@ -24,7 +24,8 @@ pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotRepor
     let download_dir = create_download_directory(target)?;
     // The lock marks the download as active. Without support for locks, no download counts as abandoned.
     let _lock = lock(&download_dir);
-    let (client, path) = (Arc::clone(rpc), download_dir.clone());
+    let client = Arc::clone(rpc);
+    let path = download_dir.clone();
     let result = rpc.runtime.run(async move { download(&client, &path).await }).flatten();
     let report = result.and_then(|()| Ok(Log::open_read_only(&download_dir)?.snapshot(target)?));
     let _ = fs::remove_dir_all(&download_dir);
@@ -38,7 +39,8 @@ pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotRepor
 fn check_empty(target: &Path) -> Result<()> {
     let mut entries = fs::read_dir(target).into_iter().flatten().flatten();
     let Some(entry) = entries.find(|entry| entry.file_name() != "lost+found") else { return Ok(()) };
-    let (directory, found) = (target.display().to_string(), format!("{:?}", entry.file_name()));
+    let directory = target.display().to_string();
+    let found = format!("{:?}", entry.file_name());
     Err(LogError::InvalidDestination { directory, expected: "a new or empty directory", found }.into())
 }
 

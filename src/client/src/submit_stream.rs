@@ -248,7 +248,8 @@ impl SubmitStream {
                     next_sequence: 1,
                     used_at: batch.borrowed_at,
                 }));
-                let (id, sequence) = (Bytes::copy_from_slice(producer.id.as_bytes()), producer.next_sequence);
+                let id = Bytes::copy_from_slice(producer.id.as_bytes());
+                let sequence = producer.next_sequence;
                 batch.request.producer = Some(v1::Producer { id, sequence, input_position: 0 });
             }
             (batch.is_retry, batch.is_unwritten) = (batch.may_have_arrived, false);
@@ -266,7 +267,8 @@ impl SubmitStream {
     /// Makes the temporary producer of an answered batch idle, provided that its next sequence number is certain.
     fn release(&mut self, batch: &InFlightBatch, result: &Result<Appended>) {
         let Some(producer) = batch.temporary else { return };
-        let (next_sequence, used_at) = (producer.next_sequence + 1, batch.borrowed_at);
+        let next_sequence = producer.next_sequence + 1;
+        let used_at = batch.borrowed_at;
         match result {
             Ok(_) => self.idle.push(Temporary { next_sequence, used_at, ..producer }),
             // The log has forgotten this producer early, and probably the others too. If it was restored, the
@@ -352,7 +354,8 @@ impl SubmitStream {
         responses: &mut Streaming<SubmitOutcome>,
         outgoing: &mpsc::UnboundedSender<Outgoing>,
     ) -> StreamEnd {
-        let (mut made_progress, mut is_closed) = (false, false);
+        let mut made_progress = false;
+        let mut is_closed = false;
         // A queued batch is sent even after its deadline, with a timeout of 0.
         let send_gate = OnceLock::from(true);
         loop {
@@ -440,8 +443,8 @@ impl SubmitStream {
             }
             // The caller does not know this producer, and a new batch gets another.
             Err(Error::Log(LogError::SequenceGap { .. })) if batch.temporary.is_some() => {
-                let (address, reason) =
-                    (self.rpc.address.clone(), "the log has forgotten this client".to_owned());
+                let address = self.rpc.address.clone();
+                let reason = "the log has forgotten this client".to_owned();
                 Err(match batch.is_retry {
                     true => Error::OutcomeUnknown { address, reason },
                     false => Error::Unreachable { address, reason },
@@ -496,14 +499,16 @@ impl SubmitStream {
         while let Ok(batch) = self.rx.try_recv() {
             self.add(batch);
         }
-        let (now, mut has_failures) = (Instant::now(), false);
+        let now = Instant::now();
+        let mut has_failures = false;
         for (index, batch) in self.in_flight.iter_mut().enumerate() {
             let is_cancelled = batch.cancellation.is_cancelled();
             if !is_cancelled && !batch.is_expired(now) {
                 continue;
             }
             let Some(waiter) = batch.waiter.take() else { continue };
-            let (address, reason) = (self.rpc.address.clone(), self.last_error.clone());
+            let address = self.rpc.address.clone();
+            let reason = self.last_error.clone();
             let was_sent = index < self.queued && *send_gate.get_or_init(|| false);
             if was_sent {
                 self.rpc.writer().end(self.epoch);
@@ -593,7 +598,8 @@ mod tests {
     /// A batch that was blocked by backpressure can have an earlier deadline than the batches ahead of it.
     #[test]
     fn batches_can_expire_out_of_order() {
-        let (mut fixture, now) = (Fixture::new(), Instant::now());
+        let mut fixture = Fixture::new();
+        let now = Instant::now();
         for deadline in [now + HOUR, now] {
             fixture.submit(deadline);
         }
@@ -639,7 +645,8 @@ mod tests {
 
     #[test]
     fn failed_batches_are_not_sent() {
-        let (mut fixture, now) = (Fixture::new(), Instant::now());
+        let mut fixture = Fixture::new();
+        let now = Instant::now();
         let _receivers = [now, now + HOUR].map(|deadline| fixture.submit(deadline));
         let (tx, mut rx) = mpsc::unbounded_channel();
         assert!(fixture.stream.expire(&OnceLock::from(true)));

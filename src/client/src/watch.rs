@@ -71,7 +71,8 @@ impl Watcher {
     pub(crate) fn add(&self, id: StreamId) -> Result<()> {
         let mut state = self.state.lock();
         if !state.watches.contains_key(&id) {
-            let (size, limit) = (state.watches.len() as u64 + 1, MAX_WATCHED_COLLECTIONS as u64);
+            let size = state.watches.len() as u64 + 1;
+            let limit = MAX_WATCHED_COLLECTIONS as u64;
             if size > limit {
                 return Err(LogError::Limit { resource: Resource::WatchedCollections, size, limit }.into());
             }
@@ -116,7 +117,8 @@ impl Watcher {
     /// Runs one stream until it fails. Returns whether it made progress.
     async fn run_stream(&self, additions: &mut UnboundedReceiver<StreamId>) -> bool {
         let (tx, rx) = mpsc::unbounded_channel();
-        let (mut requests, mut reported) = (0, None);
+        let mut requests = 0;
+        let mut reported = None;
         let mut send = |add: &[StreamId], remove: &[StreamId]| {
             let subscriptions = u32::try_from(self.cache.consumer_count()).ok();
             let is_unchanged = std::mem::replace(&mut reported, subscriptions) == subscriptions;
@@ -139,7 +141,8 @@ impl Watcher {
             Ok(responses) => responses.into_inner(),
             Err(status) => return self.rpc.accept_instance(&status),
         };
-        let (mut made_progress, mut eviction) = (false, time::interval(EVICTION_INTERVAL));
+        let mut made_progress = false;
+        let mut eviction = time::interval(EVICTION_INTERVAL);
         let mut report = time::interval(REPORT_INTERVAL);
         loop {
             let is_open = tokio::select! {

@@ -56,7 +56,8 @@ impl Address {
                 "invalid address: schema must consist of letters, digits and _".to_owned(),
             ));
         }
-        let (hosts, config) = (Host::list(&parameters)?, driver_config(&parameters)?);
+        let hosts = Host::list(&parameters)?;
+        let config = driver_config(&parameters)?;
         let redacted = format!(
             "postgres://{}/{}{}",
             hosts.iter().map(Host::to_string).collect::<Vec<_>>().join(","),

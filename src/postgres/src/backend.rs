@@ -112,7 +112,8 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
     schema::check_name(&database.pool.config.schema)?;
     let runtime = Runtime::new("stratalog-postgres", 2)?;
     let store = Arc::new(Store::new(runtime, database, options.deadline));
-    let (create, timeout) = (options.create, options.deadline);
+    let create = options.create;
+    let timeout = options.deadline;
     let log_id = store.run(|store| async move { open::open(&store.database, create, timeout).await })?;
     let info = BackendInfo {
         address: store.database.address().to_owned(),
@@ -160,7 +161,8 @@ impl PostgresBackend {
             Some(other) => self.wait_for_batches(other)?,
             None => {}
         }
-        let (records, deadline) = (payload::encode(batch), self.store.deadline());
+        let records = payload::encode(batch);
+        let deadline = self.store.deadline();
         let (tx, rx) = oneshot::channel();
         let permit = self.in_flight.acquire(&self.store.runtime, id, records.len(), options.fail_if_full)?;
         let receipt = permit.receipt();
@@ -349,7 +351,8 @@ impl Backend for PostgresBackend {
             check_cursor_name(name)?;
             params.extend(params![to_bigint(position.0)]);
         }
-        let (cursor, requested) = (name.to_owned(), position.unwrap_or_default());
+        let cursor = name.to_owned();
+        let requested = position.unwrap_or_default();
         let (outcome, seq_id) = self.call_idempotent(sql, params)?.outcome()?;
         let error = match outcome {
             Outcome::Done(offset, generation) => {
@@ -427,7 +430,8 @@ impl Backend for PostgresBackend {
     }
 
     fn lagging(&self, name: &str) -> Result<Vec<(Backlog, Attributes)>> {
-        let (mut lagging, mut settled) = (Vec::new(), Vec::<Uuid>::new());
+        let mut lagging = Vec::new();
+        let mut settled = Vec::<Uuid>::new();
         for row in &self.store.read_durable(Query::read(LAGGING, params![Vec::from(name)]))?.rows {
             match get_u64(row, 1)? {
                 0 => settled.push(get(row, 0)?),
@@ -446,7 +450,8 @@ impl Backend for PostgresBackend {
         let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
         let sql = versioned!("blocking_cursor, report.*", "purge_collection($1, $2), report($1, results)");
         let response = self.store.call(Query::write(sql, params))?;
-        let (requested, (outcome, seq_id)) = (upto.unwrap_or_default(), response.outcome()?);
+        let requested = upto.unwrap_or_default();
+        let (outcome, seq_id) = response.outcome()?;
         match outcome {
             Outcome::Done(_, 0) if upto.is_none() => Ok(None),
             Outcome::Done(purged, _) => {
@@ -602,7 +607,8 @@ impl Backend for PostgresBackend {
 }
 
 fn check_cursor_name(name: &str) -> Result<()> {
-    let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES);
+    let size = name.len() as u64;
+    let limit = MAX_CURSOR_NAME_BYTES;
     if size == 0 {
         return Err(LogError::out_of_range("cursor", "a name of 1 to 255 bytes", "an empty name").into());
     } else if size > limit {

@@ -89,8 +89,12 @@ impl Database {
     }
 
     async fn retry(&self, query: &Query, mut deadline: Instant) -> Result<Response> {
-        let (mut delays, mut attempts, mut may_have_committed) = (BACKOFF.build(), 0_u64, false);
-        let (start, mut slow_attempts, mut reason) = (Instant::now(), 0, String::new());
+        let mut delays = BACKOFF.build();
+        let mut attempts = 0_u64;
+        let mut may_have_committed = false;
+        let start = Instant::now();
+        let mut slow_attempts = 0;
+        let mut reason = String::new();
         loop {
             let sent_at = Instant::now();
             let Some(result) = self.attempt(query, slow_attempts, deadline).await else { break };

@@ -22,7 +22,8 @@ pub(crate) const STANDBYS: &str = "
 
 /// Verifies that the database holds a log, which is created if `create` is set. Returns the log's ID.
 pub(crate) async fn open(database: &Database, create: bool, timeout: Duration) -> Result<Uuid> {
-    let (config, deadline) = (&database.pool.config, Instant::now() + timeout);
+    let config = &database.pool.config;
+    let deadline = Instant::now() + timeout;
     if !config.allow_single_node {
         wait_for_standby(database, deadline).await?;
     }
@@ -53,7 +54,8 @@ pub(crate) async fn open(database: &Database, create: bool, timeout: Duration) -
 
 /// Verifies the log's version and returns its ID, or `None` if the database holds no log.
 async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uuid>> {
-    let (address, schema) = (database.address(), &database.pool.config.schema);
+    let address = database.address();
+    let schema = &database.pool.config.schema;
     let query = |sql| async move { database.call(&Query::read(sql, params![]), deadline).await };
     let rows = database.call(&Query::read(schema::INSPECT, params![schema.clone()]), deadline).await?.rows;
     match rows.first().map(|row| (row.get(0), row.get(1))) {

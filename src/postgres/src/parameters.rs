@@ -208,7 +208,8 @@ fn parse_keywords(mut text: &str) -> Option<Vec<(String, String)>> {
     while !text.trim().is_empty() {
         let (name, rest) = text.split_once('=')?;
         let quoted = rest.trim_start().strip_prefix('\'');
-        let (mut chars, mut value) = (quoted.unwrap_or(rest.trim_start()).chars(), String::new());
+        let mut chars = quoted.unwrap_or(rest.trim_start()).chars();
+        let mut value = String::new();
         loop {
             match (chars.next(), quoted.is_some()) {
                 (Some('\\'), _) => value.extend(chars.next()),

@@ -25,8 +25,10 @@ pub(crate) fn encode(batch: &Batch) -> Vec<u8> {
 
 /// Splits encoded records into rows of about `target_size` bytes. Returns each row's size and record count.
 pub(crate) fn split_rows(mut bytes: &[u8], target_size: usize) -> (Vec<i32>, Vec<i32>) {
-    let (mut sizes, mut counts) = (Vec::new(), Vec::new());
-    let (mut size, mut count) = (0, 0);
+    let mut sizes = Vec::new();
+    let mut counts = Vec::new();
+    let mut size = 0;
+    let mut count = 0;
     while let Some(length) = bytes.get(..LENGTH_BYTES) {
         let len = HEADER_BYTES + LittleEndian::read_u32(length) as usize;
         bytes = bytes.get(len..).unwrap_or_default();
@@ -56,7 +58,8 @@ pub(crate) fn decode(mut bytes: Bytes, count: usize) -> Result<Vec<Bytes>, Strin
         let size = LittleEndian::read_u32(length) as usize;
         let record =
             body.get(..size).ok_or_else(|| format!("expected {size} bytes, found {}", body.len()))?;
-        let (expected, actual) = (LittleEndian::read_u32(crc), checksum(length, record));
+        let expected = LittleEndian::read_u32(crc);
+        let actual = checksum(length, record);
         if expected != actual {
             let index = records.len();
             return Err(format!("record {index}: expected checksum {expected:08x}, found {actual:08x}"));

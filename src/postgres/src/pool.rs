@@ -213,7 +213,9 @@ impl Pool {
     async fn connect(&self, mut preferred: Option<usize>) -> Result<Session, Failure> {
         let new_cluster_grace = NEW_CLUSTER_GRACE.min(self.request_timeout / 2);
         let hosts = 0..self.config.address.hosts.len();
-        let (mut probes, mut pending, mut failures) = (JoinSet::new(), HashSet::new(), BTreeMap::new());
+        let mut probes = JoinSet::new();
+        let mut pending = HashSet::new();
+        let mut failures = BTreeMap::new();
         while failures.len() < hosts.len() {
             for host in preferred.take().map_or(hosts.clone(), |host| host..host + 1) {
                 if pending.insert(host) {
@@ -221,7 +223,8 @@ impl Pool {
                     probes.spawn(async move { (host, probe(&config, host).await) });
                 }
             }
-            let (mut primaries, mut deadline) = (Vec::new(), Instant::now() + DISCOVERY_INTERVAL);
+            let mut primaries = Vec::new();
+            let mut deadline = Instant::now() + DISCOVERY_INTERVAL;
             while let Ok(Some(joined)) = time::timeout_at(deadline, probes.join_next()).await {
                 let (host, result) = joined.map_err(|error| Failure::Transient(error.to_string()))?;
                 pending.remove(&host);

@@ -374,8 +374,8 @@ impl Session {
         query: Option<&Query>,
         check: &CommitCheck,
     ) -> Result<Vec<Row>, Failure> {
-        let (sql, params) =
-            (format!("select {}", check.sql(1)), check.params(self.server_time(check.deadline)));
+        let sql = format!("select {}", check.sql(1));
+        let params = check.params(self.server_time(check.deadline));
         let params: Vec<_> = params.iter().map(Param::typed).collect();
         let (rows, checked, commit, identity, end) = tokio::join!(
             biased;

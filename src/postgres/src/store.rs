@@ -76,7 +76,8 @@ pub(crate) fn decode_status(row: Option<&Row>) -> Result<CollectionStatus> {
     let Some(row) = row.filter(|row| !matches!(row.try_get(0), Ok(None::<i64>))) else {
         return Ok(CollectionStatus::new(SeqId(0)));
     };
-    let (next, purged) = (LogOffset(get_u64(row, 0)?), LogOffset(get_u64(row, 1)?));
+    let next = LogOffset(get_u64(row, 0)?);
+    let purged = LogOffset(get_u64(row, 1)?);
     if next <= purged {
         return Err(decode_error("the state of a collection"));
     }
@@ -158,11 +159,13 @@ impl Store {
         id: StreamId,
         query: Query,
     ) -> Result<(CollectionStatus, Response)> {
-        let (database, deadline) = (&self.database, self.deadline());
+        let database = &self.database;
+        let deadline = self.deadline();
         loop {
             let before = self.cached(id);
             let response = database.call(&query, deadline).await?;
-            let (current, cached) = (decode_status(response.rows.first())?, self.cached(id));
+            let current = decode_status(response.rows.first())?;
+            let cached = self.cached(id);
             let is_replicated = (current.committed, &current.log_offsets)
                 == (cached.committed, &cached.log_offsets)
                 && database.is_recently_confirmed(&response);
@@ -183,7 +186,9 @@ impl Store {
         max_records: usize,
         max_bytes: u64,
     ) -> Result<Vec<Record>> {
-        let (mut records, mut bytes, mut next) = (Vec::new(), 0, from);
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut next = from;
         loop {
             let page = match self.read_rows(id, next, max_records - records.len(), max_bytes - bytes).await {
                 Ok(page) if page.is_empty() => return Ok(records),
@@ -240,7 +245,9 @@ impl Store {
         if from == status.log_offsets.end {
             return Ok(Vec::new());
         }
-        let (mut records, mut next, first_seq) = (Vec::new(), from.0, get_u64(response.row()?, 6)?);
+        let mut records = Vec::new();
+        let mut next = from.0;
+        let first_seq = get_u64(response.row()?, 6)?;
         for batch in response.rows.iter().map(decode_batch) {
             // Records before a gap are valid. If two rows overlap, either may be wrong, so the whole page
             // fails.

@@ -68,7 +68,8 @@ async fn poll(store: &Store) -> Result<()> {
     let is_current = response.rows.is_empty() && store.database.is_recently_confirmed(&response);
     if !is_current && store.database.barrier(store.deadline()).await? == response.timeline {
         for row in &response.rows {
-            let (id, current) = (get_id(row, 5)?, decode_status(Some(row))?);
+            let id = get_id(row, 5)?;
+            let current = decode_status(Some(row))?;
             store.cache.rewind(id, before.get(&id).unwrap_or(&current), &current);
             store.publish(id, &current);
         }

@@ -48,7 +48,8 @@ fn metadata_from_wire(entries: HashMap<String, UpdateMetadataValue>) -> Result<M
 fn embedding_from_wire(vector: &Vector) -> Result<Embedding, String> {
     let (numbers, rest) = vector.vector.as_chunks::<4>();
     if !rest.is_empty() || i32::try_from(numbers.len()) != Ok(vector.dimension) {
-        let (dimension, len) = (vector.dimension, vector.vector.len());
+        let dimension = vector.dimension;
+        let len = vector.vector.len();
         return Err(format!("vector: expected {dimension} numbers of 4 bytes, found {len} bytes"));
     }
     match ScalarEncoding::try_from(vector.encoding) {

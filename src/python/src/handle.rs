@@ -93,7 +93,8 @@ impl Handle {
         batch: &Batch,
         options: &AppendOptions,
     ) -> Pending {
-        let (interrupt, token) = (self.inline(stream.0.id()), Cancellation::default());
+        let interrupt = self.inline(stream.0.id());
+        let token = Cancellation::default();
         let pending =
             py.detach(|| token.scope(|| self.ingest.collection(stream.0).append_async((&*batch.0, options))));
         let mut append = CancelOnDrop { ingest: self.ingest.clone(), token: Some(token), pending };

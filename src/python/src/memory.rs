@@ -26,7 +26,8 @@ impl Memory {
     /// `view` must be valid for writes.
     unsafe fn __getbuffer__(slf: Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let bytes = &slf.get().0;
-        let (ptr, len) = (bytes.as_ptr().cast_mut().cast(), bytes.len() as ffi::Py_ssize_t);
+        let ptr = bytes.as_ptr().cast_mut().cast();
+        let len = bytes.len() as ffi::Py_ssize_t;
         // SAFETY: The bytes do not move while `slf` is alive, and the read-only view holds a reference to it.
         // The interpreter passes a valid `view`.
         let status = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), ptr, len, 1, flags) };

@@ -81,7 +81,8 @@ fn from_list(key: &str, list: &Bound<'_, PyList>) -> PyResult<MetadataValue> {
 fn from_sparse(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
     let labels = if value.hasattr("labels")? { "labels" } else { "tokens" };
     let labels = value.getattr_opt(labels)?.map(|labels| labels.extract()).transpose()?.flatten();
-    let (indices, values) = (value.getattr("indices")?.extract()?, value.getattr("values")?.extract()?);
+    let indices = value.getattr("indices")?.extract()?;
+    let values = value.getattr("values")?.extract()?;
     SparseVector::from_parts(indices, values, labels)
         .map(MetadataValue::SparseVector)
         .map_err(|error| unexpected_value(&format!("metadata {key:?}"), "a sparse vector", error))

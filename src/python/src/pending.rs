@@ -39,7 +39,8 @@ impl Pending {
     fn poll(&self, py: Python<'_>, wake: Py<PyAny>) -> PyResult<Option<Py<PyAny>>> {
         static WAKEUPS: StaticPool = StaticPool::new(1);
 
-        let (slot, listener) = (self.future.get()?, Arc::downgrade(&self.listener));
+        let slot = self.future.get()?;
+        let listener = Arc::downgrade(&self.listener);
         let waker = Waker::from(Arc::new(PythonWaker { listener, pool: WAKEUPS.get(py)? }));
         self.listener.replace(py, Some(wake));
         let result = py.detach(|| {

@@ -66,7 +66,8 @@ impl Pool {
     /// Returns the job if there is no thread for it. tokio panics in that case, but leaves the job queued.
     fn try_spawn<T: Send + 'static>(&self, job: Call<T>) -> Result<JoinHandle<Option<T>>, Option<Call<T>>> {
         let slot = Arc::new(Mutex::new(Some(job)));
-        let (queued, mut job) = (Arc::clone(&slot), slot.lock().unwrap_or_else(PoisonError::into_inner));
+        let queued = Arc::clone(&slot);
+        let mut job = slot.lock().unwrap_or_else(PoisonError::into_inner);
         let run = move || {
             let job = queued.lock().unwrap_or_else(PoisonError::into_inner).take();
             job.map(|job| job())
@@ -143,7 +144,8 @@ pub(crate) fn with_timeout<T: Send + 'static>(
         return Ok(Some(py.detach(call)));
     }
     let (tx, rx) = mpsc::sync_channel(1);
-    let (cancellation, start) = (Cancellation::default(), Instant::now());
+    let cancellation = Cancellation::default();
+    let start = Instant::now();
     let token = cancellation.clone();
     let pool = CALLS.get(py)?;
     py.detach(move || {

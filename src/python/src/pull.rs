@@ -86,7 +86,8 @@ impl Pull {
         {
             range.start = Start::After(py.detach(|| log.committed()));
         }
-        let (is_now, opener) = (range.start == Start::Now, Arc::clone(&handle));
+        let is_now = range.start == Start::Now;
+        let opener = Arc::clone(&handle);
         let open = move || opener.refresh().and_then(|()| range.open(&opener));
         Ok(if is_now {
             let opened = handle.ingest.admin().in_order(Box::new(open)).map_err(exception)?;

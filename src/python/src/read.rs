@@ -77,7 +77,8 @@ impl Reader {
     ) -> PyResult<Bound<'py, PyList>> {
         let timeout =
             seconds.map(|seconds| Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX));
-        let (state, start) = (self.0.get()?, Instant::now());
+        let state = self.0.get()?;
+        let start = Instant::now();
         loop {
             let remaining = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
             let interval =

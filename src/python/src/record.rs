@@ -36,7 +36,8 @@ impl Record {
     /// Restores a pickled record.
     #[new]
     fn new(seq_id: u64, log_offset: u64, unix_micros: i64, payload: &[u8], stream: u128) -> Self {
-        let (stream, payload) = (StreamId::from_u128(stream), Bytes::copy_from_slice(payload));
+        let stream = StreamId::from_u128(stream);
+        let payload = Bytes::copy_from_slice(payload);
         Record(stratalog::Record::new(SeqId(seq_id), stream, LogOffset(log_offset), unix_micros, payload))
     }
 
@@ -211,7 +212,8 @@ pub(crate) fn from_dict(item: &Bound<'_, PyAny>) -> PyResult<OperationRecord> {
         return Err(unexpected_value("record", "a dict", item.get_type()));
     };
     let mut record = OperationRecord::upsert(String::new());
-    let (mut id, mut embedding) = (None, None);
+    let mut id = None;
+    let mut embedding = None;
     for (key, value) in dict {
         let Ok(key) = key.cast::<PyString>() else { return Err(unexpected_value("record", "str keys", key)) };
         match key.to_str()? {

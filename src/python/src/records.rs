@@ -171,7 +171,8 @@ impl Records {
                 "cannot stack embeddings with {width} and {other} dimensions; read each record's embedding"
             )));
         }
-        let (mut bytes, rows) = (Vec::new(), self.0.len());
+        let mut bytes = Vec::new();
+        let rows = self.0.len();
         bytes.try_reserve_exact(rows.saturating_mul(width * 4)).map_err(|_| {
             PyMemoryError::new_err(format!(
                 "cannot allocate {rows} rows of {width} dimensions; read each record's embedding"

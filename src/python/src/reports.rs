@@ -47,7 +47,8 @@ pub(crate) fn apply_retention(
     stream: Option<Stream>,
     kwargs: &Bound<'_, PyDict>,
 ) -> PyResult<u64> {
-    let (retention, stream) = (options::for_retention(kwargs)?, stream.map(|stream| stream.0.id()));
+    let retention = options::for_retention(kwargs)?;
+    let stream = stream.map(|stream| stream.0.id());
     store.run_slow(kwargs.py(), move |ingest| ingest.apply_retention(&retention, stream))
 }
 
@@ -141,7 +142,8 @@ pub(crate) fn repair(
         // Capture the whole `Function`, and not just its field, so that it is dropped under the GIL.
         let progress = &progress;
         // An exception in the callback cancels the repair, and is raised once that has cleaned up.
-        let (cancellation, mut raised) = (Cancellation::current(), None);
+        let cancellation = Cancellation::current();
+        let mut raised = None;
         let mut report_progress = |current: check::Progress| {
             let Some(progress) = progress.0.as_ref().filter(|_| raised.is_none()) else { return };
             let args = (current.done, current.total);

@@ -49,7 +49,8 @@ impl Store {
         if read_only && directory.is_none() {
             return Err(invalid_argument("an in-memory log cannot be read-only"));
         }
-        let (log, options) = (options::for_local(kwargs, read_only)?, IngestOptions::new());
+        let log = options::for_local(kwargs, read_only)?;
+        let options = IngestOptions::new();
         Store::new(py, move || {
             Ok(match directory.map(|directory| directory.0) {
                 Some(directory) if read_only => options.wrap(log.open_read_only(directory)?)?,
@@ -77,7 +78,8 @@ impl Store {
         producer: Option<(u128, u64)>,
         next_offset: Option<u64>,
     ) -> PyResult<AppendedTuple> {
-        let (batch, options) = (Arc::clone(&batch.get().0), options::for_submit(producer, next_offset));
+        let batch = Arc::clone(&batch.get().0);
+        let options = options::for_submit(producer, next_offset);
         self.handle()?.run_delivering(py, stream.0.id(), move |handle| {
             handle.ingest.collection(stream.0).append((&*batch, &options)).map(appended_tuple)
         })
@@ -142,7 +144,8 @@ impl Store {
         end: Option<u64>,
         max_records: usize,
     ) -> PyResult<Pull> {
-        let (start, handle) = (options::start(start)?, self.handle()?);
+        let start = options::start(start)?;
+        let handle = self.handle()?;
         // A read-only log cannot sync, and a read must not omit the records that its writer has acknowledged.
         let allow_unsynced = !handle.ingest.admin().is_nonblocking();
         let range = Range { stream: stream.0, start, end, max_records, allow_unsynced };
@@ -206,14 +209,16 @@ impl Store {
 
     /// Returns whether the subscription consumed its records through `seq_id` within `seconds`.
     fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: f64) -> PyResult<bool> {
-        let (id, timeout) = (SubscriptionId::from(id), options::duration("timeout", seconds)?);
+        let id = SubscriptionId::from(id);
+        let timeout = options::duration("timeout", seconds)?;
         self.run(py, move |ingest| ingest.wait_for(&id, SeqId(seq_id), Some(timeout)))
     }
 
     /// Ends a subscription, and returns whether its callback returned within `timeout` seconds.
     #[pyo3(signature = (id, timeout=None))]
     fn unsubscribe(&self, py: Python<'_>, id: &str, timeout: Option<f64>) -> PyResult<bool> {
-        let (ingest, id) = (self.get()?.clone(), SubscriptionId::from(id));
+        let ingest = self.get()?.clone();
+        let id = SubscriptionId::from(id);
         let result = with_timeout(py, callback_timeout(timeout)?, move || ingest.unsubscribe(&id))?;
         Ok(result.transpose().map_err(exception)?.is_some())
     }
@@ -308,7 +313,8 @@ impl Store {
     /// Returns the SeqIds of the stream's purge point and newest record, and its first and next log offsets.
     fn stats(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64, u64)> {
         let status = self.run(py, move |ingest| ingest.collection(stream.0).stats())?;
-        let (purged, offsets) = (status.purged.map_or(0, |point| point.seq_id.0), status.log_offsets);
+        let purged = status.purged.map_or(0, |point| point.seq_id.0);
+        let offsets = status.log_offsets;
         Ok((purged, status.newest_seq_id.0, offsets.start.0, offsets.end.0))
     }
 
@@ -394,7 +400,8 @@ impl Store {
         py: Python<'_>,
         operation: impl FnOnce(&Ingest) -> Result<T, Error> + Send + 'static,
     ) -> PyResult<T> {
-        let (handle, ingest) = (Arc::clone(self.handle()?), self.get()?);
+        let handle = Arc::clone(self.handle()?);
+        let ingest = self.get()?;
         interruptible(py, move || handle.refresh().and_then(|()| operation(&handle.ingest)))
             .inspect_err(|_| ingest.admin().fence())?
             .map_err(exception)

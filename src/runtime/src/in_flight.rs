@@ -118,8 +118,8 @@ impl InFlightLimit {
             Ok(capacity) => capacity,
             Err(_) if fail_if_full => return Err(queue_full().into()),
             Err(_) => {
-                let (acquire, timeout) =
-                    (Arc::clone(&self.semaphore).acquire_many_owned(charge), self.timeout);
+                let acquire = Arc::clone(&self.semaphore).acquire_many_owned(charge);
+                let timeout = self.timeout;
                 let capacity =
                     runtime.run(async move { time::timeout(timeout, acquire).await.ok()?.ok() })?;
                 capacity.ok_or_else(|| timed_out(self.address.clone()))?
@@ -165,7 +165,8 @@ impl InFlightLimit {
         prefixes: Vec<Prefix>,
         id: Option<StreamId>,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
-        let (address, timeout) = (self.address.clone(), self.timeout.saturating_add(GRACE));
+        let address = self.address.clone();
+        let timeout = self.timeout.saturating_add(GRACE);
         let wait = async move {
             for Prefix { batches, end } in prefixes {
                 let mut completed = batches.completed.notified();
@@ -251,7 +252,8 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let (batches, id) = (&self.batches, self.key.0);
+        let batches = &self.batches;
+        let id = self.key.0;
         let mut state = batches.state.lock();
         state.in_flight.remove(&self.key);
         if let Entry::Occupied(entry) =
@@ -282,7 +284,8 @@ impl Receipt {
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        let (batches, (id, number)) = (&self.batches, self.key);
+        let batches = &self.batches;
+        let (id, number) = self.key;
         let state = batches.state.lock();
         // A cancelled batch is fenced instead.
         if state.in_flight.contains(&self.key) && !self.outcome.cancellation.is_cancelled() {

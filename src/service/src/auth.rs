@@ -81,7 +81,8 @@ impl Token {
         // The error omits the path because it may be the token itself, given by mistake.
         let contents = std::fs::read_to_string(path)
             .map_err(|error| ConfigError(format!("failed to read token_file: {error}")))?;
-        let (mut tokens, path) = (Vec::<Token>::new(), path.display());
+        let mut tokens = Vec::<Token>::new();
+        let path = path.display();
         let lines = contents.lines().map(str::trim).zip(1..);
         for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
             let invalid =
@@ -154,7 +155,8 @@ impl Credentials {
     }
 
     pub(crate) fn load(config: &Config) -> Result<Self, ConfigError> {
-        let (token_file, tls_files) = (config.token_file.clone(), config.tls.clone());
+        let token_file = config.token_file.clone();
+        let tls_files = config.tls.clone();
         let credentials = Credentials { token_file, tls_files, ..Credentials::none() };
         credentials.reload()?;
         Ok(credentials)
@@ -196,7 +198,8 @@ impl Credentials {
         if self.token_file.is_none() && self.tls_files.is_none() {
             return;
         }
-        let (mut previous, mut next_warning) = (None, Instant::now());
+        let mut previous = None;
+        let mut next_warning = Instant::now();
         loop {
             if Instant::now() >= next_warning && self.warn_of_expiry() {
                 next_warning = Instant::now() + DAY;

@@ -113,7 +113,8 @@ impl MigrateArgs {
         // The bar is drawn only on a terminal, and is cleared when the closure drops it.
         let style = ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len} records, {eta} left")?;
         let bar = ProgressBar::no_length().with_style(style);
-        let (from, to) = (self.from.expose_secret(), self.to.expose_secret());
+        let from = self.from.expose_secret();
+        let to = self.to.expose_secret();
         let stats = migrate::run(from, to, self.allow_single_node, move |done, total| {
             bar.set_length(total);
             bar.set_position(done);

@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn only_the_least_recent_writers_are_forgotten() {
-        let (epochs, count) = (Epochs::default(), 3 * MAX_WRITERS);
+        let epochs = Epochs::default();
+        let count = 3 * MAX_WRITERS;
         assert!((0..count).all(|writer| is_admitted(&epochs, writer, 1)));
         assert!(epochs.0.lock().entries.len() <= 2 * MAX_WRITERS + 1);
         assert!(!is_admitted(&epochs, count - MAX_WRITERS, 0));

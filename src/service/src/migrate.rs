@@ -232,7 +232,8 @@ impl Source {
                 directory.display()
             )));
         }
-        let (mut log, mut snapshot) = (open_read_only(directory)?, None);
+        let mut log = open_read_only(directory)?;
+        let mut snapshot = None;
         // A read-only log hides the last commit of a writer that was killed, but its snapshots include it.
         if log.admin().unconfirmed_records()? > 0 {
             let failed = |error: &dyn Display| {
@@ -350,8 +351,8 @@ impl Collection {
         }
         for (id, attributes) in ingest.admin().find_attributes("", None, usize::MAX)? {
             let markers = Markers { id, attributes };
-            let (expiring, mut attributes) =
-                (markers.timers().map(|timer| timer.offset).max(), markers.attributes);
+            let expiring = markers.timers().map(|timer| timer.offset).max();
+            let mut attributes = markers.attributes;
             attributes.retain(|key, _| !key.starts_with(LOCAL_PREFIX) && !markers::is_timed(key));
             if !attributes.is_empty() {
                 let collection = all.entry(id).or_insert_with(|| Collection::new(id));
@@ -363,7 +364,8 @@ impl Collection {
 
     /// Copies one batch that starts at `first`, and compares it byte for byte. Returns its number of records.
     fn copy_batch(&self, from: &Ingest, to: &Ingest, first: LogOffset) -> Result<u64> {
-        let (from, limit) = (from.collection(self.id), BATCH_RECORDS.min(to.max_batch_size()) as u64);
+        let from = from.collection(self.id);
+        let limit = BATCH_RECORDS.min(to.max_batch_size()) as u64;
         let records = match from.read_page(
             first,
             limit.min(self.offsets.end.0 - first.0) as usize,

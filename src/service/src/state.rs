@@ -128,7 +128,8 @@ impl State {
         token: Cancellation,
         call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        let (state, resources) = (Arc::clone(self), CallResources::current());
+        let state = Arc::clone(self);
+        let resources = CallResources::current();
         let admitted = self.admit(&token).await?;
         let (tx, rx) = oneshot::channel();
         // Boxing avoids instantiating the runtime's task code for every closure.

@@ -129,7 +129,8 @@ impl Admin<'_> {
             metrics::gauge!(description: help, name).set(value as f64);
         };
         let is_full = self.check_writable().is_err_and(|error| error.is_volume_full());
-        let (stats, usage) = (self.0.stats(), self.disk_usage()?);
+        let stats = self.0.stats();
+        let usage = self.disk_usage()?;
         set("stratalog_log_bytes", "Size of the log", usage.log_bytes);
         set("stratalog_segments", "Segments that contain records", stats.segments as u64);
         set("stratalog_producers", "Producers tracked for deduplication", stats.producers);

@@ -91,7 +91,8 @@ type Outcome = (&'static str, Option<i32>, usize);
 type Results = Vec<Outcome>;
 
 fn run_commands(log: &Path) -> Result<Results> {
-    let (cli, repaired) = (system::find_cli(None)?, log.with_extension("repaired"));
+    let cli = system::find_cli(None)?;
+    let repaired = log.with_extension("repaired");
     let run = |command: &'static str, arguments: &[&OsStr]| {
         let output = Command::new(&cli).arg(command).args(arguments).output()?;
         let names_repair = String::from_utf8_lossy(&output.stderr).contains("repair");

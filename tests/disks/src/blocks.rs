@@ -31,7 +31,8 @@ impl Blocks {
         let mut out = Vec::with_capacity(len);
         let mut offset = position;
         while offset < end {
-            let (block, from) = (offset as usize / BLOCK_SIZE, offset as usize % BLOCK_SIZE);
+            let block = offset as usize / BLOCK_SIZE;
+            let from = offset as usize % BLOCK_SIZE;
             let to = BLOCK_SIZE.min(from + (end - offset) as usize);
             let content = self.blocks[block].as_deref().unwrap_or(&ZEROS);
             out.extend_from_slice(&content[from..to]);
@@ -45,7 +46,8 @@ impl Blocks {
         let mut offset = position as usize;
         let mut rest = bytes;
         while !rest.is_empty() && offset < self.blocks.len() * BLOCK_SIZE {
-            let (block, from) = (offset / BLOCK_SIZE, offset % BLOCK_SIZE);
+            let block = offset / BLOCK_SIZE;
+            let from = offset % BLOCK_SIZE;
             let (chunk, tail) = rest.split_at(rest.len().min(BLOCK_SIZE - from));
             let slot = &mut self.blocks[block];
             if slot.is_some() || chunk.iter().any(|byte| *byte != 0) {

@@ -113,8 +113,8 @@ fn compare(log: &Log, expected: &Expected, report: &mut Report) {
         };
         match payload::decode(&record.payload) {
             Ok(id) => {
-                let (stream, log_offset) =
-                    (u128::from_be_bytes(*record.stream.as_bytes()), record.log_offset.0);
+                let stream = u128::from_be_bytes(*record.stream.as_bytes());
+                let log_offset = record.log_offset.0;
                 records.insert(record.seq_id.0, StoredRecord { id, stream, log_offset });
             }
             Err(error) => report.add_violation(format!("SeqId {}: {error:#}", record.seq_id)),

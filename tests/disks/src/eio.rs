@@ -63,11 +63,16 @@ struct FaultRun {
 }
 
 pub(crate) fn run(options: &Eio, work_dir: &Path) -> Result<bool> {
-    let (from, to) = (options.from, options.to);
+    let from = options.from;
+    let to = options.to;
     ensure!(from <= to, "--from ({from}) must not exceed --to ({to})");
     let started = Instant::now();
     let mut totals = Totals::default();
-    let (mut runs, mut reported, mut poisoned, mut remounts, mut failed_runs) = (0, 0, 0, 0, Vec::new());
+    let mut runs = 0;
+    let mut reported = 0;
+    let mut poisoned = 0;
+    let mut remounts = 0;
+    let mut failed_runs = Vec::new();
     for n in options.from..=options.to {
         for phase in [Phase::Startup, Phase::Running] {
             let seed = derive_rng(options.seed, n * 2 + u64::from(phase == Phase::Running)).u64(..);

@@ -38,7 +38,9 @@ pub(crate) fn run(options: &FullDisk, work_dir: &Path) -> Result<bool> {
     for tmpfs in [true, false] {
         let started = Instant::now();
         let name = if tmpfs { "10 MiB tmpfs" } else { "16 MiB ext4" };
-        let (mut errors, mut poisoned, mut failures) = (0, 0, 0);
+        let mut errors = 0;
+        let mut poisoned = 0;
+        let mut failures = 0;
         for round in 0..options.rounds {
             match fill(tmpfs, derive_rng(options.seed, round * 2 + u64::from(tmpfs)), work_dir) {
                 Ok(stats) => {

@@ -88,7 +88,9 @@ impl ImageChecker {
         prefix: &str,
         totals: &mut Totals,
     ) -> Result<()> {
-        let (mut images, mut expected, mut applied) = (ImageBuilder::new(recording), Expected::default(), 0);
+        let mut images = ImageBuilder::new(recording);
+        let mut expected = Expected::default();
+        let mut applied = 0;
         let queue = Mutex::new(cuts.iter().enumerate().map(|(index, cut)| {
             recording.messages(applied..cut.event_index).for_each(|message| expected.apply(message));
             applied = cut.event_index;

@@ -50,7 +50,11 @@ pub(crate) fn run_rounds(options: &Kill9, base: &Path) -> Result<bool> {
     };
     let lines: String = (0..RECORDS).map(line).collect();
     fs::write(&fixture.input, lines)?;
-    let (mut killed, mut finished, mut logs, mut max_records, mut failures) = (0u64, 0u64, 1u64, 0u64, 0u64);
+    let mut killed = 0u64;
+    let mut finished = 0u64;
+    let mut logs = 1u64;
+    let mut max_records = 0u64;
+    let mut failures = 0u64;
     // Recovered records are durable, so they must also survive the next kill.
     let mut min_records = 0;
     for round in 0..options.rounds {
@@ -167,7 +171,8 @@ impl Fixture {
     }
 
     fn complete(&self) -> Result<()> {
-        let (cli, log) = (self.cli.display().to_string(), self.log.display().to_string());
+        let cli = self.cli.display().to_string();
+        let log = self.log.display().to_string();
         let input = self.input.display().to_string();
         run(&cli, ["ingest", &input, "--dir", &log, "--load-id", "kill9"])?;
         let count = self.recover_and_check(0)?;

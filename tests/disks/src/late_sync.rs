@@ -32,7 +32,8 @@ pub(crate) fn run(options: &LateSync, work_dir: &Path) -> Result<bool> {
     let dir = overlay.as_ref().unwrap_or(&mounted).path();
     let storage = DiskStorage::existing(dir)?;
     let writeback_reported = writeback_error_is_reported(&device, &storage)?;
-    let (early, late) = (storage.create("early", 4096)?, storage.create("late", 4096)?);
+    let early = storage.create("early", 4096)?;
+    let late = storage.create("late", 4096)?;
     early.sync()?;
     late.sync()?;
     let raw_file = File::open(dir.join("late"))?;
@@ -83,7 +84,9 @@ fn overlay(base: &Path, mount_point: &Path) -> Result<Mount> {
     for directory in [&lower, &upper, &work_dir] {
         std::fs::create_dir(directory)?;
     }
-    let (lower, upper, work_dir) = (lower.display(), upper.display(), work_dir.display());
+    let lower = lower.display();
+    let upper = upper.display();
+    let work_dir = work_dir.display();
     let options = format!("lowerdir={lower},upperdir={upper},workdir={work_dir}");
     Mount::new(Path::new("overlay"), mount_point, "overlay", &options)
 }

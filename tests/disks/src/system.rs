@@ -132,7 +132,8 @@ pub(crate) struct Mount {
 impl Mount {
     pub(crate) fn new(source: &Path, mount_point: &Path, kind: &str, options: &str) -> Result<Mount> {
         std::fs::create_dir_all(mount_point)?;
-        let (source, target) = (source.as_os_str(), mount_point.as_os_str());
+        let source = source.as_os_str();
+        let target = mount_point.as_os_str();
         let arguments = ["-t", kind, "-o", options].map(OsStr::new);
         run("mount", arguments.into_iter().chain([source, target]))?;
         Ok(Mount { mount_point: mount_point.to_owned() })

@@ -159,7 +159,8 @@ impl Workload {
             for _ in 0..in_flight {
                 number += 1;
                 let batch = BatchId { producer: producer_id, number };
-                let (count, stream) = (rng.u32(1..=8), rng.u128(1..=STREAMS));
+                let count = rng.u32(1..=8);
+                let stream = rng.u128(1..=STREAMS);
                 self.history.write(&Message::Append { batch, count, stream })?;
                 let records = payload::batch(batch, count);
                 let stream = StreamId::from_u128(stream);
@@ -289,7 +290,8 @@ impl Workload {
     /// Tails the log and reports its progress. Records that were read must survive any crash.
     fn read(&self) -> Result<()> {
         let mut reader = self.log.reader(SeqId(self.log.committed().0 + 1)..)?;
-        let (mut last_read, mut last_reported) = (0, 0);
+        let mut last_read = 0;
+        let mut last_reported = 0;
         while !self.stop.load(Ordering::Relaxed) {
             match reader.wait_record(Some(Duration::from_millis(5))) {
                 Ok(Some(record)) => last_read = record.seq_id.0,

@@ -48,7 +48,8 @@ fn loses_no_committed_entry() {
         let (directory, id): (PathBuf, u64) = serde_json::from_str(&argument).unwrap();
         return run_node(&directory, id);
     }
-    let (directory, mut rng) = (tempfile::tempdir().unwrap(), crashes::seeded_rng());
+    let directory = tempfile::tempdir().unwrap();
+    let mut rng = crashes::seeded_rng();
     let clients = Arc::new(Clients { directory: directory.path().into(), ..Clients::default() });
     let mut cluster = Cluster { directory: directory.path().into(), nodes: BTreeMap::new() };
     for client in 0..4 {
@@ -193,8 +194,8 @@ fn socket(directory: &Path, id: u64) -> PathBuf {
 }
 
 fn ask<T: DeserializeOwned>(directory: &Path, id: u64, request: &Request) -> io::Result<T> {
-    let (mut stream, mut response) =
-        (std::os::unix::net::UnixStream::connect(socket(directory, id))?, vec![]);
+    let mut stream = std::os::unix::net::UnixStream::connect(socket(directory, id))?;
+    let mut response = vec![];
     stream.write_all(&to_vec(request)?)?;
     stream.shutdown(Shutdown::Write)?;
     stream.read_to_end(&mut response)?;
@@ -336,7 +337,8 @@ impl StateMachine {
 
     /// Stores a snapshot of the current state. Only processes crash in this test, so it needs no sync.
     fn save(&self) -> io::Result<ListSnapshot> {
-        let (state, temporary) = (self.state.lock(), self.path.with_extension("tmp"));
+        let state = self.state.lock();
+        let temporary = self.path.with_extension("tmp");
         fs::write(&temporary, to_vec(&*state)?)?;
         fs::rename(&temporary, &self.path)?;
         Ok(Snapshot { meta: state.0.clone(), snapshot: state.1.clone() })

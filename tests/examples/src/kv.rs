@@ -21,7 +21,8 @@ fn survives_kills() {
 
 #[test]
 fn lost_state_is_an_error() {
-    let (directory, files) = (tempfile::tempdir().unwrap(), Arc::new(MemoryStorage::new()));
+    let directory = tempfile::tempdir().unwrap();
+    let files = Arc::new(MemoryStorage::new());
     let writes = Log::open(directory.path()).unwrap().stream("writes");
     let mut store = Store::open(writes.clone(), files.clone()).unwrap();
     store.save().unwrap();

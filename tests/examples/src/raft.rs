@@ -152,7 +152,8 @@ impl Model {
 async fn workload(session: &mut Session<'_>) -> Result {
     let mut store = LogStore::open(session.log.stream("raft"))?;
     let found = Model::read(&mut store).await?;
-    let (mut model, mut recovered) = (Model::default(), 0);
+    let mut model = Model::default();
+    let mut recovered = 0;
     while recovered < session.floor || model != found {
         recovered += 1;
         assert!(recovered < session.floor + 1_000, "no prefix of at least {} steps matches", session.floor);

@@ -58,7 +58,8 @@ fn program_gives_the_same_answers_after_kills() {
 
 #[test]
 fn failed_save_is_retried_without_applying_records_twice() {
-    let (ingest, files) = (Ingest::ephemeral().unwrap(), FaultyStorage::default());
+    let ingest = Ingest::ephemeral().unwrap();
+    let files = FaultyStorage::default();
     let collection = ingest.collection("vectors");
     // Applied a second time, the update would find the ID and replace its vector.
     let records = [
@@ -91,7 +92,8 @@ fn vector(rng: &mut Rng) -> Vec<f32> {
 
 /// Applies a step to the model, and returns its record.
 fn advance(model: &mut BTreeMap<String, Vec<f32>>, mut rng: Rng) -> OperationRecord {
-    let (id, vector) = (format!("id {}", rng.u8(..30)), vector(&mut rng));
+    let id = format!("id {}", rng.u8(..30));
+    let vector = vector(&mut rng);
     let operation = [Operation::Add, Operation::Update, Operation::Upsert, Operation::Delete][rng.usize(..4)];
     match (operation, model.contains_key(&id)) {
         (Operation::Delete, _) => {

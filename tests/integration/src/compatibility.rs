@@ -44,9 +44,11 @@ fn describe(log: &Log) -> String {
         for record in stream.read(..).unwrap() {
             match record {
                 Ok(record) => {
-                    let (len, start) =
-                        (record.payload.len(), record.payload.slice(..record.payload.len().min(40)));
-                    let (seq_id, log_offset, time) = (record.seq_id, record.log_offset, record.unix_micros);
+                    let len = record.payload.len();
+                    let start = record.payload.slice(..record.payload.len().min(40));
+                    let seq_id = record.seq_id;
+                    let log_offset = record.log_offset;
+                    let time = record.unix_micros;
                     writeln!(text, "  {seq_id} {log_offset} at {time}, {len} bytes: {start:x}").unwrap();
                 }
                 Err(error) => writeln!(text, "  error: {:?}", error.kind()).unwrap(),

@@ -53,7 +53,8 @@ fn logs_are_repaired_without_loss() {
 
 #[test]
 fn snapshot_is_restored() {
-    let (name, target) = ("0.1.0/snapshot", tempfile::tempdir().unwrap());
+    let name = "0.1.0/snapshot";
+    let target = tempfile::tempdir().unwrap();
     Log::restore(copy(name).path(), target.path()).unwrap();
     let ingest = Ingest::open(target.path()).unwrap();
     assert_contents(&ingest, name);

@@ -63,7 +63,8 @@ const LOG_PARTS: &[&str] = &[
 
 #[test]
 fn parts_of_log_depend_only_on_lower_parts() {
-    let (crate_exports, log_exports) = (exports("lib.rs"), exports("log/mod.rs"));
+    let crate_exports = exports("lib.rs");
+    let log_exports = exports("log/mod.rs");
     assert_eq!(log_exports.get("Reader").map(String::as_str), Some("read"));
     let rank = |part: &str| LOG_PARTS.iter().position(|name| *name == part);
     for source in sources() {
@@ -219,7 +220,8 @@ fn is_word_start(code: &str, index: usize) -> bool {
 fn first_segments(path: &str) -> Vec<String> {
     let name = |path: &str| path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
     let Some(group) = path.strip_prefix('{') else { return vec![name(path)] };
-    let (mut depth, mut segments) = (0, vec![name(group.trim_start())]);
+    let mut depth = 0;
+    let mut segments = vec![name(group.trim_start())];
     for (index, c) in group.char_indices() {
         match c {
             '{' => depth += 1,

@@ -48,7 +48,8 @@ pub fn check(
     let on_progress = observer.on_progress;
     // The seed and start time of each worker's current program.
     let slots: Vec<_> = (0..threads.max(1)).map(|_| Mutex::default()).collect();
-    let (running, worker_exited) = (Mutex::new(slots.len()), Condvar::new());
+    let running = Mutex::new(slots.len());
+    let worker_exited = Condvar::new();
     let work = |slot: &Mutex<Option<(u64, Instant)>>| {
         while !stop.load(Ordering::Relaxed) && deadline.is_none_or(|deadline| Instant::now() < deadline) {
             let Some(seed) = seeds.lock().next() else { break };

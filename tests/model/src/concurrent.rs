@@ -388,7 +388,8 @@ fn wait(pending: Pending, history: &SharedHistory) -> Pending {
         let result = append.wait();
         let mut history = history.lock();
         if let Some(appended) = history.ok_or_record(result) {
-            let (first_offset, first_seq) = (appended.first_log_offset.0, appended.first_seq_id.0);
+            let first_offset = appended.first_log_offset.0;
+            let first_seq = appended.first_seq_id.0;
             history.acknowledged.push(AckedBatch { stream, first_offset, first_seq, ids });
         }
     }

@@ -132,7 +132,9 @@ impl History {
     fn classify(first: &State, last: &State, observed: &State) -> &'static str {
         let lengths =
             |state: &State| state.streams.iter().map(|stream| stream.last_offset()).collect::<Vec<_>>();
-        let (min_lengths, max_lengths, observed_lengths) = (lengths(first), lengths(last), lengths(observed));
+        let min_lengths = lengths(first);
+        let max_lengths = lengths(last);
+        let observed_lengths = lengths(observed);
         if observed_lengths.iter().zip(&min_lengths).any(|(observed, first)| observed < first) {
             "P1"
         } else if observed_lengths.iter().zip(&max_lengths).any(|(observed, last)| observed > last) {
@@ -180,7 +182,8 @@ mod tests {
 
     #[test]
     fn in_doubt_batch_may_be_visible_but_not_partially() {
-        let (committed, failed) = (batch(0, 1, 1), batch(0, 2, 3));
+        let committed = batch(0, 1, 1);
+        let failed = batch(0, 2, 3);
         let mut history = History::default();
         history.commit(committed.clone());
         history.fail(vec![failed.clone()]);
@@ -192,7 +195,8 @@ mod tests {
 
     #[test]
     fn failed_batch_is_recovered_atomically_and_in_order() {
-        let (committed, failed) = (batch(0, 1, 1), batch(0, 2, 3));
+        let committed = batch(0, 1, 1);
+        let failed = batch(0, 2, 3);
         let mut history = History::default();
         history.commit(committed.clone());
         history.fail(vec![failed.clone()]);

@@ -72,8 +72,8 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
     let mut by_stream = Vec::new();
     for n in 0..STREAMS {
         let id = stream_id(n);
-        let (stats, purged) =
-            (log.stream(id).stats(), log.stream(id).purge_point().map_or(0, |point| point.log_offset.0));
+        let stats = log.stream(id).stats();
+        let purged = log.stream(id).purge_point().map_or(0, |point| point.log_offset.0);
         let listed = log.streams().into_iter().find(|listed| listed.stream == id);
         check_equal("P19", "the listing to match the stream", &[stats], &[listed])?;
         let (last_offset, is_deleted) =
@@ -165,7 +165,8 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
 /// fail if the log has not reached its start, or if any later record has been purged.
 pub(crate) fn check_replays(log: &Log, previous: &State, observed: &State) -> Result<(), ObserveError> {
     for n in 0..STREAMS {
-        let (before, now) = (previous.stream(n), observed.stream(n));
+        let before = previous.stream(n);
+        let now = observed.stream(n);
         for offset in [1, before.purged + 1, before.last_offset()] {
             let Some(seq) = before.get(offset).and_then(|entry| entry.seq) else { continue };
             let by_offset = replay(log.stream(stream_id(n)).read_offsets(LogOffset(offset + 1)..))?;

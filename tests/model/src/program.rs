@@ -306,7 +306,8 @@ impl Session {
             _ => Layer::Log,
         };
         let count = [3, 8, 16, 30, 50][source.below(5) as usize];
-        let (positioned_reads, large_segments) = (source.one_in(3), source.one_in(4));
+        let positioned_reads = source.one_in(3);
+        let large_segments = source.one_in(4);
         let concurrent = threads && source.below(2) == 0;
         let write_back = [0, 0, 10, 60][source.below(4) as usize];
         let rewind_clock = source.one_in(8);
@@ -354,8 +355,8 @@ impl Limits {
     fn generate(source: &mut Source<'_>) -> Limits {
         let kinds = [1, 2, 4, 4, 3, 5, 6, 7][source.below(8) as usize];
         let mut bytes = || (2_000 + source.below(2_000)) << source.below(7);
-        let (stream_bytes, log_bytes) =
-            ((kinds & 2 != 0).then(&mut bytes), (kinds & 4 != 0).then(&mut bytes));
+        let stream_bytes = (kinds & 2 != 0).then(&mut bytes);
+        let log_bytes = (kinds & 4 != 0).then(&mut bytes);
         Limits { age: (kinds & 1 != 0).then(|| source.below(40)), stream_bytes, log_bytes }
     }
 }
@@ -445,9 +446,11 @@ impl Op {
 
     /// `streams` is the number of streams in use, which a fork increases.
     fn generate_retention(source: &mut Source<'_>, streams: &mut u64) -> Op {
-        let (stream, name, to) = (source.below(*streams), source.below(2), source.below(256) as u8);
-        let (count, len) =
-            (1 + source.below(4), [20, 300, 600, 3_000, 3_000, 9_000][source.below(6) as usize]);
+        let stream = source.below(*streams);
+        let name = source.below(2);
+        let to = source.below(256) as u8;
+        let count = 1 + source.below(4);
+        let len = [20, 300, 600, 3_000, 3_000, 9_000][source.below(6) as usize];
         match source.below(48) {
             0..=14 => Op::Append { stream, count, len, mode: AppendMode::Unconditional },
             15 => Op::Attribute { stream, key: name, value: Some(to) },
@@ -478,7 +481,8 @@ impl Op {
 
     fn generate_recycling(source: &mut Source<'_>) -> Op {
         let len = [300, 3_000, 9_000, 9_000, 15_000][source.below(5) as usize];
-        let (stream, count) = (0, 1 + source.below(4));
+        let stream = 0;
+        let count = 1 + source.below(4);
         match source.below(25) {
             // This keeps one segment among those that are freed, so that compaction merges across them.
             24 => Op::Append { stream: 1, count: 1, len: 100, mode: AppendMode::Unconditional },

@@ -180,7 +180,8 @@ impl Policy {
                 batches.last_excess(records(after, stream).collect(), limit + STREAMS * limit / 32, 0)
             });
             let last = by_log_size.max(by_size).max(by_age.map_or(0, |id| id.number));
-            let (required, purged) = (self.purge_offset(after, stream, last), after.stream(stream).purged);
+            let required = self.purge_offset(after, stream, last);
+            let purged = after.stream(stream).purged;
             if required > purged {
                 let expected =
                     format!("{:?} to purge stream {stream} up to log offset {required}", self.limits);

@@ -293,7 +293,8 @@ impl<'a> SessionRunner<'a> {
     /// Checks that changing an attribute makes it and all earlier commits durable, in every mode.
     fn set_attribute(&mut self, run: &mut Run<'_>, stream: u64, key: u64, value: Option<u8>) -> CheckResult {
         self.settle_pending(run, true)?;
-        let (id, name) = (stream_id(stream), cursor_name(key));
+        let id = stream_id(stream);
+        let name = cursor_name(key);
         let value = value.map(|byte| vec![byte; usize::from(byte % 20)]);
         let result = self.with_handle(|handle| match &value {
             Some(value) => handle.log().stream(id).set_attribute(name, value),
@@ -521,7 +522,10 @@ impl<'a> SessionRunner<'a> {
         let last_offset = run.history.live.stream(stream).last_offset() + self.in_flight_records(stream);
         let last = |producer: u64| run.history.live.producers[producer as usize].clone();
         let mut conditions = Conditions::default();
-        let (mut stream, mut producer_sequence, mut original, mut must_fail) = (stream, None, None, false);
+        let mut stream = stream;
+        let mut producer_sequence = None;
+        let mut original = None;
+        let mut must_fail = false;
         match mode {
             AppendMode::Unconditional => {}
             AppendMode::Offset => conditions.next_offset = Some(last_offset + 1),
@@ -712,7 +716,8 @@ impl<'a> SessionRunner<'a> {
         // A gap in log offsets would stop the inline subscription.
         let stream = if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
         let contents = run.history.live.stream(stream);
-        let (last_offset, has_records) = (contents.last_offset(), contents.last_offset() > contents.purged);
+        let last_offset = contents.last_offset();
+        let has_records = contents.last_offset() > contents.purged;
         let skip_to = |this: &Self, next: u64| {
             this.with_handle(|handle| handle.log().stream(stream_id(stream)).continue_at(LogOffset(next)))
         };
@@ -732,12 +737,14 @@ impl<'a> SessionRunner<'a> {
         // The inline subscription would receive inherited records, which the model does not count.
         let stream = if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
         let live = &run.history.live;
-        let (last_offset, cursor) = (live.stream(source).last_offset(), live.min_cursor(source));
+        let last_offset = live.stream(source).last_offset();
+        let cursor = live.min_cursor(source);
         let exists =
             source == stream || live.stream(stream).last_offset() > 0 || live.min_cursor(stream).is_some();
         let from = 1 + u64::from(from) * last_offset / 255;
         let fork = |this: &Self, from| {
-            let (source, stream) = (stream_id(source), stream_id(stream));
+            let source = stream_id(source);
+            let stream = stream_id(stream);
             this.with_handle(|handle| handle.log().stream(source).fork(stream, LogOffset(from)).map(drop))
         };
         if exists {

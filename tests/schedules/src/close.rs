@@ -15,7 +15,8 @@ fn close_stops_all_threads_and_keeps_acknowledged_records() {
     explore(|| {
         let (disk, log) = new_log();
         let producers = (0..2).map(|producer| {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 let mut acknowledged = Vec::new();
                 for n in 0..2 {

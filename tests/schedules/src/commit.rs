@@ -105,7 +105,8 @@ fn concurrent_retry_is_written_once() {
         let (disk, log) = new_log();
         let producer = spawn_checked_producer(&disk, &log, 0, 2);
         let attempts = (0..2).map(|_| {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 let appended =
                     log.stream(stream(2)).append(batch(1, 1).producer(ProducerId::from_u128(7), 1)).unwrap();
@@ -162,7 +163,8 @@ fn awaited_submit_is_woken() {
     explore(|| {
         let (disk, log) = new_log();
         let tasks = (0..3).map(|producer| {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 for n in 0..2 {
                     let appended =

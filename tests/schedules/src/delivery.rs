@@ -24,7 +24,8 @@ fn append_returns_after_inline_callback() {
             .unwrap()
             .detach();
         let producers = (0..3).map(|producer| {
-            let (log, deliveries) = (log.clone(), Arc::clone(&deliveries));
+            let log = log.clone();
+            let deliveries = Arc::clone(&deliveries);
             thread::spawn(move || {
                 for n in 0..2 {
                     let appended = log.stream(stream(1)).append(&batch(producer, n)).unwrap();

@@ -109,7 +109,8 @@ pub(crate) fn spawn_checked_producer(
     producer: u64,
     count: u64,
 ) -> JoinHandle<Vec<SeqId>> {
-    let (disk, log) = (disk.clone(), log.clone());
+    let disk = disk.clone();
+    let log = log.clone();
     thread::spawn(move || {
         let append = |n| {
             let seq_id = log.stream(stream(1)).append(&batch(producer, n)).unwrap().first_seq_id;

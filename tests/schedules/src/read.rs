@@ -20,7 +20,8 @@ fn reads_are_durable_and_monotonic() {
         let producers: Vec<_> =
             (0..2).map(|producer| spawn_checked_producer(&disk, &log, producer, 2)).collect();
         let readers = (0..2).map(|_| {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 let mut last_read = 0;
                 while last_read < 4 {
@@ -106,7 +107,8 @@ fn tailing_readers_wake_on_every_commit() {
         let (disk, log) = new_log();
         let readers: Vec<_> = (0..2)
             .map(|_| {
-                let (disk, log) = (disk.clone(), log.clone());
+                let disk = disk.clone();
+                let log = log.clone();
                 thread::spawn(move || {
                     let mut reader = log.stream(stream(1)).read(..).unwrap();
                     let records: Vec<_> =

@@ -17,7 +17,8 @@ fn subscribe_during_appends_delivers_each_record_once_in_order() {
         log.stream(stream(1)).append(&batch(9, 0)).unwrap();
         let producers: Vec<_> = (0..2).map(|producer| spawn_producer(&log, producer, 2)).collect();
         let deliveries = Arc::new(Deliveries::default());
-        let (sink, unsynced) = (Arc::clone(&deliveries), Arc::new(Deliveries::default()));
+        let sink = Arc::clone(&deliveries);
+        let unsynced = Arc::new(Deliveries::default());
         let unsynced_sink = Arc::clone(&unsynced);
         let callback = move |records: &[stratalog::Record]| {
             for record in records.iter().filter(|record| !disk.is_durable(&record.payload)) {
@@ -106,7 +107,8 @@ fn failed_delivery_is_retried_in_order() {
         let (_disk, log) = new_log();
         let producer = spawn_producer(&log, 0, 3);
         let deliveries = Arc::new(Deliveries::default());
-        let (sink, mut failures) = (Arc::clone(&deliveries), 2);
+        let sink = Arc::clone(&deliveries);
+        let mut failures = 2;
         let callback = move |records: &[stratalog::Record]| {
             if failures > 0 {
                 failures -= 1;

@@ -16,7 +16,8 @@ fn failed_sync_fails_all_waiters() {
         let (disk, log) = new_log();
         disk.fail_after(thread_rng().gen_range(0..6));
         let producers = (0..3).map(|producer| {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 let mut acknowledged = Vec::new();
                 let mut rejected = false;
@@ -70,7 +71,8 @@ fn failed_background_sync_poisons_concurrent_appends() {
         disk.fail_after(thread_rng().gen_range(0..2));
         let syncer = spawn_with(&log, |log| log.sync().err());
         let producers = (0..2).map(|producer| {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 for n in 0..2 {
                     let poisoned = matches!(log.sync(), Err(Error::Poisoned(_)));
@@ -100,7 +102,8 @@ fn close_during_failed_sync_does_not_hang() {
         let (disk, log) = new_log();
         disk.fail_after(thread_rng().gen_range(0..4));
         let producers = (0..2).map(|producer| {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             thread::spawn(move || {
                 if let Ok(appended) = log.stream(stream(1)).append(&batch(producer, 0)) {
                     assert!(disk.is_durable(&payload(producer, 0)), "{}", appended.first_seq_id);

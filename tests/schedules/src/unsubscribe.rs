@@ -87,7 +87,9 @@ fn concurrent_unsubscribes_both_wait_for_callback_drop() {
             let id = log.stream(stream(1)).subscribe(options, probe.callback()).unwrap().detach();
             let ingest = IngestOptions::new().wrap(log.clone()).unwrap();
             let threads = (0..2).map(|_| {
-                let (ingest, id, probe) = (ingest.clone(), id.clone(), Arc::clone(&probe));
+                let ingest = ingest.clone();
+                let id = id.clone();
+                let probe = Arc::clone(&probe);
                 thread::spawn(move || {
                     ingest.unsubscribe(&id).unwrap();
                     probe.assert_idle();
@@ -130,9 +132,11 @@ fn callbacks_unsubscribing_each_other_do_not_deadlock() {
     explore(|| {
         let (_disk, log) = new_log();
         let counts: Vec<_> = (0..2).map(|_| Arc::new(AtomicUsize::new(0))).collect();
-        let (names, ingest) = (["a", "b"], IngestOptions::new().wrap(log.clone()).unwrap());
+        let names = ["a", "b"];
+        let ingest = IngestOptions::new().wrap(log.clone()).unwrap();
         for (count, (own_id, other_id)) in counts.iter().zip([(names[0], names[1]), (names[1], names[0])]) {
-            let (count, ingest) = (Arc::clone(count), ingest.clone());
+            let count = Arc::clone(count);
+            let ingest = ingest.clone();
             let callback = move |_: &[Record]| {
                 count.fetch_add(1, Ordering::SeqCst);
                 // Each callback may wait for the other to finish, which must not deadlock.

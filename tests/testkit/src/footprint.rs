@@ -18,7 +18,8 @@ pub struct Footprint {
 
 impl Footprint {
     pub fn measure(directory: &Path) -> Footprint {
-        let (threads, descriptors) = (thread_count(), open_files(directory).len());
+        let threads = thread_count();
+        let descriptors = open_files(directory).len();
         Footprint { threads, descriptors, disk_bytes: allocated_bytes(directory) }
     }
 }
@@ -53,7 +54,8 @@ pub fn subscribe(logs: &[Log]) {
 
 /// Opens a log, and writes, purges and compacts 30 MiB.
 pub fn purged_log(directory: &Path) -> Log {
-    let (log, batch) = (Log::open(directory).unwrap(), batch(0, 16, 16 << 10));
+    let log = Log::open(directory).unwrap();
+    let batch = batch(0, 16, 16 << 10);
     (0..120).for_each(|_| _ = log.stream(stream(1)).append(&batch).unwrap());
     log.stream(stream(1)).purge(log.committed()).unwrap();
     log.compact(&CompactOptions::new()).unwrap();

@@ -246,7 +246,8 @@ pub fn update_frame_checksums(segment: &mut [u8], offset: usize) {
 pub fn seal_frame(bytes: &mut [u8], salt: u32, position: u64) {
     let Some(len) = frame_bytes(bytes) else { return };
     let frame = &mut bytes[..len];
-    let (header, count) = (body(frame, 0), u32_at(frame, 8) as usize);
+    let header = body(frame, 0);
+    let count = u32_at(frame, 8) as usize;
     let (header, mut rest) = frame.split_at_mut(header);
     for entry in header[FRAME_HEADER..].chunks_exact_mut(8).take(count) {
         let len = (u32_at(entry, 0) as usize).next_multiple_of(8).min(rest.len());

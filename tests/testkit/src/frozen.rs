@@ -24,7 +24,8 @@ pub fn assert_contents(ingest: &Ingest, name: &str) {
 
 /// Asserts that a log recognizes the last batch of [`PRODUCER`], and continues after it.
 pub fn assert_continues(ingest: &Ingest) {
-    let (papers, records) = (ingest.collection("papers"), [OperationRecord::delete("last")]);
+    let papers = ingest.collection("papers");
+    let records = [OperationRecord::delete("last")];
     let before = papers.stats().unwrap();
     let repeated = papers.append((&records, &idempotent(PRODUCER, 2))).unwrap();
     assert_eq!(repeated.first_seq_id, before.newest_seq_id);
@@ -36,7 +37,8 @@ pub fn assert_continues(ingest: &Ingest) {
 pub fn describe(ingest: &Ingest) -> String {
     let mut text = format!("producer at {}\n", ingest.last_sequence(PRODUCER).unwrap().unwrap_or(0));
     for info in ingest.collections().unwrap() {
-        let (collection, offsets) = (ingest.collection(info.id), info.status.log_offsets);
+        let collection = ingest.collection(info.id);
+        let offsets = info.status.log_offsets;
         let name = info.name.unwrap_or_default();
         writeln!(text, "collection {} '{name}', offsets {}..{}", info.id, offsets.start, offsets.end)
             .unwrap();
@@ -58,7 +60,8 @@ fn describe_record(collection: &Collection, offset: LogOffset) -> String {
         Ok(mut page) => page.remove(0),
         Err(error) => return format!("{:?}", error.kind()),
     };
-    let (record, mut json) = (entry.record.to_record(), Vec::new());
+    let record = entry.record.to_record();
+    let mut json = Vec::new();
     write_line(&mut json, Envelope::default(), &record).unwrap();
     let contents = match json.len() {
         ..1_000 => String::from_utf8(json).unwrap(),

@@ -319,7 +319,8 @@ pub fn assert_clean_with(storage: &dyn Storage, context: &str) {
 
 /// Repairs a log and moves the result into its place. Panics if the repair itself changes the log.
 pub fn repair(storage: &dyn Storage) -> stratalog::Result<check::RepairReport> {
-    let (before, repaired) = (read_files(storage), MemoryStorage::new());
+    let before = read_files(storage);
+    let repaired = MemoryStorage::new();
     let result = check::repair_storage(storage, &repaired, &mut |_| {});
     assert!(read_files(storage) == before, "the repair changed its source");
     if result.is_ok() {

@@ -29,7 +29,8 @@ struct Args {
 
 /// Appends batches that start with the time of the call, and returns the number of records.
 fn produce(stream: &Stream, records: usize, start: Instant) -> stratalog::Result<usize> {
-    let (mut payload, mut count) = ([7; RECORD_BYTES], 0);
+    let mut payload = [7; RECORD_BYTES];
+    let mut count = 0;
     while start.elapsed() < DURATION {
         payload[..8].copy_from_slice(&start.elapsed().as_secs_f64().to_le_bytes());
         stream.append(Batch::from_iter(std::iter::repeat_n(&payload, records)))?;
@@ -42,7 +43,8 @@ fn produce(stream: &Stream, records: usize, start: Instant) -> stratalog::Result
 fn measure(args: &Args, producers: usize, records: usize, linger: Option<Duration>) -> Result<[f64; 3]> {
     let dir = tempfile::tempdir_in(&args.dir)?;
     let stream = Log::open(&dir)?.stream("queue");
-    let (start, delays) = (Instant::now(), Arc::new(Mutex::new(Vec::new())));
+    let start = Instant::now();
+    let delays = Arc::new(Mutex::new(Vec::new()));
     let subscribe = |linger| {
         let options = SubscribeOptions::new().start(Start::cursor("consumer")).purge(true);
         let delays = Arc::clone(&delays);
@@ -86,8 +88,8 @@ fn main() -> Result<()> {
             let median =
                 |value: &dyn Fn(&Vec<[f64; 3]>) -> f64| quantile(rounds.iter().map(value).collect(), 0.5);
             let [rate, delay, p99] = [0, 1, 2].map(|k| median(&|round| round[index][k]));
-            let (ratio, linger) =
-                (median(&|round| round[index][0] / round[0][0]), linger.unwrap_or_default());
+            let ratio = median(&|round| round[index][0] / round[0][0]);
+            let linger = linger.unwrap_or_default();
             println!(
                 "| {producers} | {records} | {linger:?} | {rate:.0} | {ratio:.2} | {delay:.2} | {p99:.1} |"
             );

@@ -46,7 +46,8 @@ fn measure(args: &Args, name: &str, mut step: impl FnMut() -> Result<()>) -> Res
         rustix::fs::syncfs(fs::File::open(&args.dir)?)?;
         counters(&args.dir)
     };
-    let (before, after) = (run(5)?, run(args.seconds)?);
+    let before = run(5)?;
+    let after = run(args.seconds)?;
     let [kilobytes, flushes, cpu] = [0, 1, 2].map(|k| (after[k] - before[k]) / f64::from(args.seconds));
     println!("| {name} | {kilobytes:.0} | {flushes:.1} | {cpu:.2} |");
     Ok(())

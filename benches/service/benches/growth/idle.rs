@@ -26,7 +26,8 @@ struct Case {
 }
 
 fn fill(location: &str, count: u64) {
-    let (log, ids) = (open(location), Vec::from_iter((BUSY..BUSY + count).map(stream)));
+    let log = open(location);
+    let ids = Vec::from_iter((BUSY..BUSY + count).map(stream));
     let (retained, purged) = ids.split_at(ids.len() / 10);
     let start = CollectionStart { next: LogOffset(100), cursor: Some(COMPACTION_CURSOR.to_owned()) };
     log.admin().continue_logs(purged.iter().map(|id| (*id, start.clone())).collect()).unwrap();
@@ -51,8 +52,8 @@ fn fill(location: &str, count: u64) {
 
 impl Case {
     async fn poll(&mut self) {
-        let (start, request) =
-            (Instant::now(), GetAllCollectionInfoToCompactRequest { min_compaction_size: 1 });
+        let start = Instant::now();
+        let request = GetAllCollectionInfoToCompactRequest { min_compaction_size: 1 };
         let reply = self.replica.client.get_all_collection_info_to_compact(request).await.unwrap();
         self.poll_seconds.push(start.elapsed().as_secs_f64());
         assert_eq!(reply.into_inner().all_collection_info.len() as u64, BUSY);
@@ -60,8 +61,8 @@ impl Case {
 
     /// Returns whether the metrics are current.
     fn scrape(&self) -> bool {
-        let (mut connection, mut page) =
-            (std::net::TcpStream::connect(self.replica.status).unwrap(), String::new());
+        let mut connection = std::net::TcpStream::connect(self.replica.status).unwrap();
+        let mut page = String::new();
         connection.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
         connection.read_to_string(&mut page).unwrap();
         page.contains("stratalog_backend{name=\"ready\"} 1")
@@ -102,8 +103,9 @@ pub(crate) async fn run(is_bench: bool) {
     } else {
         (&[10][..], 1, Duration::ZERO)
     };
-    let (dir, sysdb, mut cases) =
-        (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), start_sysdb().unwrap(), Vec::new());
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let sysdb = start_sysdb().unwrap();
+    let mut cases = Vec::new();
     for (backend, size) in
         ["Directory", "PostgreSQL"].into_iter().flat_map(|name| sizes.iter().map(move |size| (name, *size)))
     {
@@ -112,11 +114,13 @@ pub(crate) async fn run(is_bench: bool) {
         let Some(location) = schema.as_deref().map_or(directory, postgres_log) else { continue };
         eprintln!("creating {size} collections ({backend})");
         tokio::task::block_in_place(|| fill(&location, size));
-        let (name, replica) = (format!("{backend} | {size}"), Replica::start(&location, sysdb).await);
+        let name = format!("{backend} | {size}");
+        let replica = Replica::start(&location, sysdb).await;
         let mut case = Case { name, schema, replica, poll_seconds: Vec::new() };
         for id in (0..BUSY).map(stream) {
             let records = vec![chroma::OperationRecord { id: "id".into(), ..Default::default() }];
-            let (collection_id, database_name) = (id.to_string(), "default".into());
+            let collection_id = id.to_string();
+            let database_name = "default".into();
             let request = PushLogsRequest { collection_id, records, database_name, ..Default::default() };
             case.replica.client.push_logs(request).await.unwrap();
         }
@@ -145,7 +149,9 @@ pub(crate) async fn run(is_bench: bool) {
     for (n, case) in cases.iter().enumerate() {
         let [poll_cpu, poll_rows] = [0, 1].map(|k| (polled[n][k] - start[n][k]) / f64::from(polls));
         let [idle_cpu, idle_rows] = [0, 1].map(|k| idled[n][k] - polled[n][k]);
-        let (name, poll, memory) = (&case.name, median(case.poll_seconds.clone()) * 1e3, case.memory_mib());
+        let name = &case.name;
+        let poll = median(case.poll_seconds.clone()) * 1e3;
+        let memory = case.memory_mib();
         println!(
             "| {name} | {poll:.2} | {poll_cpu:.2} | {poll_rows:.0} | {idle_cpu:.0} | {idle_rows:.0} | {memory:.0} |"
         );

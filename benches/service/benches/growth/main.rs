@@ -110,7 +110,8 @@ impl Fixture {
         let [middle, newest] =
             [records / 2, records + 1].map(|n| busy.record(LogOffset(n)).unwrap().unwrap());
 
-        let (runtime, mut config) = (Runtime::new().unwrap(), Config::default());
+        let runtime = Runtime::new().unwrap();
+        let mut config = Config::default();
         (config.listen, config.directory) = (([127, 0, 0, 1], 0).into(), dir.path().into());
         config.chroma_sysdb = Some(runtime.block_on(async { support::start_sysdb() }).unwrap().to_string());
         let server =

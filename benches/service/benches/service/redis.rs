@@ -70,7 +70,8 @@ impl Client for Redis {
     }
 
     fn scan(&self, visit: Visitor<'_>) -> Result<()> {
-        let (mut last_id, limit) = (b"0".to_vec(), PAGE_RECORDS.to_string());
+        let mut last_id = b"0".to_vec();
+        let limit = PAGE_RECORDS.to_string();
         loop {
             let start = [b"(", &last_id[..]].concat();
             let encode =

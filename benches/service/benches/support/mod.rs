@@ -45,7 +45,8 @@ pub(crate) fn serve_if_replica() {
     if flag != "--replica" {
         return;
     }
-    let (runtime, mut config) = (tokio::runtime::Runtime::new().unwrap(), Config::default());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut config = Config::default();
     config.listen.set_port(0);
     (config.status_listen, config.chroma_sysdb) = (Some(config.listen), Some(sysdb.clone()));
     config.directory = location.into();

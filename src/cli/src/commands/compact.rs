@@ -72,7 +72,8 @@ impl fmt::Display for Summary {
         if self.bytes_before == 0 {
             return writeln!(f, "deleted the rows of purged records; the database reuses their space");
         }
-        let (before, after) = (self.bytes_before, self.bytes_after);
+        let before = self.bytes_before;
+        let after = self.bytes_after;
         match self.freed_bytes {
             // Concurrent appends can outweigh what was freed.
             0 => writeln!(f, "freed    nothing; disk usage is {}", bytes(after))?,

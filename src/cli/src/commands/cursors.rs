@@ -160,7 +160,8 @@ impl CursorInfo {
 impl fmt::Display for CursorInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [seq_id, log_offset] = [self.seq_id, self.log_offset].map(count);
-        let (name, lag) = (escape_control(&self.cursor), quantity(self.lag_records, "record"));
+        let name = escape_control(&self.cursor);
+        let lag = quantity(self.lag_records, "record");
         writeln!(f, "cursor {name} is at SeqId {seq_id} (log offset {log_offset}), {lag} behind")
     }
 }

@@ -90,7 +90,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = if self.done { "deleted " } else { "would delete" };
-        let (records, name) = (quantity(self.records, "record"), escape_control(self.collection));
+        let records = quantity(self.records, "record");
+        let name = escape_control(self.collection);
         let last = self.last_seq_id;
         writeln!(f, "{verb} {records} from {name}, up to SeqId {last} (cursors: {})", list(&self.cursors))?;
         match &self.freed {

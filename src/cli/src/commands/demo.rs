@@ -114,7 +114,8 @@ impl Demo {
         let stored = self.compare(&log)?;
         ensure(stored == total, format!("expected {total} records after resuming, found {stored}"))?;
         drop(log);
-        let (skipped, appended) = (count(recovered), count(total - recovered));
+        let skipped = count(recovered);
+        let appended = count(total - recovered);
         writeln!(
             out,
             "resume   skipped {skipped} records already in the log and appended the other {appended}"
@@ -203,7 +204,8 @@ impl Demo {
         let offset = log.stream(COLLECTION).cursor(CURSOR).get().map_or(0, |cursor| cursor.log_offset.0);
         log.close()?;
         ensure(offset <= written, format!("the cursor is at {offset}, but the file ends at {written}"))?;
-        let (written, offset) = (count(written), count(offset));
+        let written = count(written);
+        let offset = count(offset);
         writeln!(
             out,
             "kill -9  killed the consumer with {written} records in the file and the cursor at {offset}"
@@ -277,7 +279,8 @@ impl Demo {
     fn compare(&self, log: &Log) -> Result<u64, CliError> {
         let mut records = 0;
         for record in log.reader(..)? {
-            let (record, mut payload) = (record?, Vec::new());
+            let record = record?;
+            let mut payload = Vec::new();
             let Some(line) = self.input.get(records as usize) else {
                 return Err(CliError::failed("the log has more records than the input"));
             };

@@ -43,7 +43,8 @@ struct Summary<'a> {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let (name, to) = (&args.collection, &args.to);
+    let name = &args.collection;
+    let to = &args.to;
     let log = args.log.target().open_writable()?;
     collection::check_exists(&log, name)?;
     let stream = to.id();
@@ -72,8 +73,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cursors = list(&self.cursors);
-        let (records, last) = (quantity(self.records, "record"), count(self.last_log_offset));
-        let (name, to) = (escape_control(self.collection), escape_control(self.to));
+        let records = quantity(self.records, "record");
+        let last = count(self.last_log_offset);
+        let name = escape_control(self.collection);
+        let to = escape_control(self.to);
         writeln!(f, "forked {name} into {to}: {records}, up to log offset {last} (cursors: {cursors})")
     }
 }

@@ -138,7 +138,8 @@ fn note_chromas(cursors: &[Cursor]) {
 
 /// Purges every collection up to its slowest cursor, and returns the number of records.
 fn purge_all_consumed(log: &Ingest) -> Result<u64, CliError> {
-    let (mut slowest, cursors) = (BTreeMap::new(), log.status()?.cursors);
+    let mut slowest = BTreeMap::new();
+    let cursors = log.status()?.cursors;
     note_chromas(&cursors);
     for cursor in cursors {
         let offset = slowest.entry(cursor.stream).or_insert(cursor.log_offset);

@@ -44,8 +44,8 @@ impl fmt::Display for RecoverySummary<'_> {
         if report.clean {
             writeln!(f, "the log was closed cleanly; its last SeqId is {last}")?;
         } else {
-            let (records, scanned) =
-                (quantity(report.scanned_records, "record"), bytes(report.scanned_bytes));
+            let records = quantity(report.scanned_records, "record");
+            let scanned = bytes(report.scanned_bytes);
             writeln!(
                 f,
                 "recovered up to SeqId {last} after an unclean shutdown (scanned {records}, {scanned})"
@@ -56,8 +56,10 @@ impl fmt::Display for RecoverySummary<'_> {
             writeln!(f, "synced {records} at the end of the log")?;
         }
         if let Some(torn) = &report.torn_tail {
-            let (file, position, size, copy) =
-                (&torn.file, torn.position, bytes(torn.bytes), &torn.copied_to);
+            let file = &torn.file;
+            let position = torn.position;
+            let size = bytes(torn.bytes);
+            let copy = &torn.copied_to;
             writeln!(
                 f,
                 "truncated an incomplete write ({size}) from {file} at byte {position}; saved as {copy}"

@@ -33,7 +33,8 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     log_directory::check_exists(&args.log.dir)?;
     log_directory::check_is_path(&args.to)?;
-    let (stop, cancellation) = (StopSignal::install()?, Cancellation::default());
+    let stop = StopSignal::install()?;
+    let cancellation = Cancellation::default();
     let bar = progress::start("{bar:10} {percent}% repaired, {eta} left", Some(0));
     let result = cancellation.scope(|| {
         check::repair(&*args.log.dir, &args.to, &mut |progress| {
@@ -46,7 +47,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     });
     drop(bar);
     let report = result.map_err(explain)?;
-    let (directory, warning) = (args.to.display().to_string(), report.warning());
+    let directory = args.to.display().to_string();
+    let warning = report.warning();
     let summary = Summary { directory, lost_records: report.lost_records(), warning, report };
     // The warning comes last, and is printed even if nobody reads the report.
     let printed = out.result(args.log.json, &summary).and_then(|()| out.flush());
@@ -91,7 +93,8 @@ impl fmt::Display for Summary {
             let kind = if is_load(*producer) { " (an `ingest` load)" } else { "" };
             writeln!(f, "producer {producer}{kind} may have lost a batch, and cannot resume")?;
         }
-        let (directory, last) = (&self.directory, report.last_seq_id);
+        let directory = &self.directory;
+        let last = report.last_seq_id;
         writeln!(f, "wrote {directory}, which has the log's history up to SeqId {last}")?;
         match (self.lost_records, report.has_unknown_loss) {
             (0, false) => writeln!(f, "no records were lost"),
@@ -125,7 +128,9 @@ fn write_stream(f: &mut fmt::Formatter<'_>, stream: &StreamLoss) -> fmt::Result 
         writeln!(f, "  may have lost offsets from {offset} on, which will be assigned again")?;
     }
     for cursor in &stream.reset_cursors {
-        let (name, from, to) = (&cursor.name, cursor.from, cursor.to);
+        let name = &cursor.name;
+        let from = cursor.from;
+        let to = cursor.to;
         writeln!(f, "  reset cursor {name:?} from SeqId {from} to {to}, in case a rollback was lost")?;
     }
     let notes = [

@@ -51,9 +51,11 @@ pub(super) struct CopySummary<'a> {
 impl fmt::Display for CopySummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = &self.report;
-        let (seq_id, segments) = (report.seq_id, quantity(report.segments, "segment"));
+        let seq_id = report.seq_id;
+        let segments = quantity(report.segments, "segment");
         writeln!(f, "copied   everything up to SeqId {seq_id} to {}", self.directory.display())?;
-        let (total, written) = (bytes(report.bytes), bytes(report.written_bytes));
+        let total = bytes(report.bytes);
+        let written = bytes(report.written_bytes);
         let is_shared = report.written_bytes < report.bytes;
         let rest = if is_shared { ", the rest shared with the source" } else { "" };
         writeln!(f, "size     {total} in {segments} ({written} written{rest})")

@@ -65,8 +65,11 @@ impl fmt::Display for Summary<'_> {
         let report = self.report;
         let files = quantity(report.files, "file");
         let segments = quantity(report.segments, "segment");
-        let (frames, records) = (quantity(report.frames, "frame"), quantity(report.records, "record"));
-        let (size, last, durable) = (bytes(report.bytes), report.last_seq_id, report.durable);
+        let frames = quantity(report.frames, "frame");
+        let records = quantity(report.records, "record");
+        let size = bytes(report.bytes);
+        let last = report.last_seq_id;
+        let durable = report.durable;
         writeln!(f, "{size} in {files}: {segments} with {frames} and {records}")?;
         writeln!(f, "last SeqId {last}, durable up to SeqId {durable}")?;
         report

@@ -78,7 +78,8 @@ impl Annotation {
 }
 
 fn timestamp(unix_nanos: i128) -> Result<Timestamp, String> {
-    let (seconds, nanos) = (unix_nanos / NANOS_PER_SECOND, unix_nanos % NANOS_PER_SECOND);
+    let seconds = unix_nanos / NANOS_PER_SECOND;
+    let nanos = unix_nanos % NANOS_PER_SECOND;
     let time = i64::try_from(seconds).ok().and_then(|seconds| Timestamp::new(seconds, nanos as i32).ok());
     time.ok_or_else(|| "expected a time between the years -9999 and 9999".to_owned())
 }

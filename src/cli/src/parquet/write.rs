@@ -129,7 +129,8 @@ impl RowGroup<'_, '_> {
 
     fn lists<T: DataType>(&mut self, list: impl Fn(&RecordView) -> Option<Vec<T::T>>) -> Result<()> {
         let mut column = self.writer.next_column()?.ok_or_else(too_many_columns)?;
-        let (mut definition, mut repetition) = (Vec::new(), vec![0]);
+        let mut definition = Vec::new();
+        let mut repetition = vec![0];
         for (_, view) in self.rows {
             let (level, values) = match list(view) {
                 None => (0, Vec::new()),

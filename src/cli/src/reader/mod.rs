@@ -159,7 +159,9 @@ pub(crate) fn is_same_gap(a: &Error, b: &Error) -> bool {
 /// Finds a suffix of the log with at least `lines` records, or the whole log, and returns its first SeqId
 /// and length. Records must be counted, because control records consume SeqIds and forks share them.
 fn last_records(log: &Log, lines: u64) -> Result<(SeqId, u64), CliError> {
-    let (mut before, mut window, mut records) = (log.committed(), lines, 0);
+    let mut before = log.committed();
+    let mut window = lines;
+    let mut records = 0;
     while records < lines && before > SeqId(0) {
         let last = before;
         before = SeqId(last.0.saturating_sub(window));

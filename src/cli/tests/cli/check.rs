@@ -72,7 +72,8 @@ fn repair_that_could_undo_a_deletion_warns() {
 #[cfg(feature = "remote")]
 fn advice_for_migrating_a_gap_keeps_every_intact_record() {
     let tmp = TestDir::new();
-    let ((dir, segment), repaired) = (create_log(&tmp), tmp.arg("repaired"));
+    let (dir, segment) = create_log(&tmp);
+    let repaired = tmp.arg("repaired");
     corrupt_record(&segment);
     run(&format!("repair {dir} --to {repaired}"));
     let intact = log_ids(&repaired);
@@ -118,7 +119,8 @@ fn corruption_is_located_and_repaired_into_a_new_directory() {
         text.contains("collection default:\n  lost offset 9\n") && text.ends_with("lost 1 record\n"),
         "{text}"
     );
-    let (damaged, dir) = (dir, tmp.arg("new"));
+    let damaged = dir;
+    let dir = tmp.arg("new");
     let summary = run(&format!("repair {damaged} --to {dir} --json")).json();
     assert_eq!((&summary["lost_records"], &summary["warning"]), (&1.into(), &Value::Null));
     assert_eq!(summary["streams"][0]["name"], "default");
@@ -149,7 +151,9 @@ fn load_that_lost_records_is_refused_after_a_repair() {
     // Without checkpoints, the first block has the only copy of the load's origin.
     for (block, has_checkpoints) in [(3, true), (1, false)] {
         let tmp = TestDir::new();
-        let (dir, new, input) = (tmp.arg("log"), tmp.arg("new"), numbered(0..500));
+        let dir = tmp.arg("log");
+        let new = tmp.arg("new");
+        let input = numbered(0..500);
         run_with(&format!("ingest --dir {dir} --batch 25 --load-id a"), &input).success();
         let segment = tmp.path("log/00000000000000000001.segment");
         let mut bytes = fs::read(&segment).unwrap();
@@ -202,7 +206,8 @@ fn non_log_paths_are_rejected() {
 #[test]
 fn target_of_an_unfinished_migration_fails_verification() {
     let tmp = TestDir::new();
-    let (dir, (stream, key)) = (tmp.arg("log"), stratalog::backend::INCOMPLETE);
+    let dir = tmp.arg("log");
+    let (stream, key) = stratalog::backend::INCOMPLETE;
     let log = log_from_one(&dir);
     log.collection(stream).set_attribute(key, "unfinished migration").unwrap();
     log.close().unwrap();

@@ -199,7 +199,8 @@ fn directory_can_be_positional() {
 #[cfg(not(feature = "parquet"))]
 fn parquet_names_the_missing_feature() {
     let dir = TestDir::new();
-    let (file, log) = (dir.file("input", b"PAR1"), dir.arg("log"));
+    let file = dir.file("input", b"PAR1");
+    let log = dir.arg("log");
     run(&format!("ingest {file} --log {log}")).fails_with(2, "`parquet` feature");
     run(&format!("export {log} --output {file}")).fails_with(2, "`parquet` feature");
     assert!(!dir.path("log").exists());

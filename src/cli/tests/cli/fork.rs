@@ -45,7 +45,8 @@ fn reads_include_records_inherited_from_a_deleted_collection() {
 #[test]
 fn piping_cat_into_ingest_reproduces_every_fork() {
     let tmp = TestDir::new();
-    let (dir, copy) = (tmp.arg("log"), tmp.arg("copy"));
+    let dir = tmp.arg("log");
+    let copy = tmp.arg("copy");
     ingest(&dir, "a", 0..10);
     let summary = run(&format!("fork --dir {dir} --collection a --to f --offset 3 --json")).json();
     assert_eq!((&summary["records"], &summary["last_log_offset"]), (&8.into(), &10.into()));
@@ -91,7 +92,8 @@ fn assert_clean(dir: &Path) {
 fn killed_fork_is_atomic_and_killed_compaction_loses_no_records() {
     let kills = env_or("KILLS", 4);
     let tmp = TestDir::new();
-    let (dir, path) = (tmp.arg("log"), tmp.path("log"));
+    let dir = tmp.arg("log");
+    let path = tmp.path("log");
     let append = |name: &str, n: u64| {
         let log = Options::new()
             .segment_bytes(64 << 10)

@@ -15,7 +15,8 @@ fn zstd(text: &[u8]) -> Vec<u8> {
 #[test]
 fn cat_output_round_trips() {
     let tmp = TestDir::new();
-    let (a, b) = (tmp.arg("a"), tmp.arg("b"));
+    let a = tmp.arg("a");
+    let b = tmp.arg("b");
     let summary = run(&format!("ingest {SAMPLE} --dir {a} --collection papers --json")).json();
     assert_eq!((&summary["records"], &summary["batches"]), (&1000.into(), &10.into()));
     assert!(summary["syncs"].as_u64().unwrap() > 0 && summary["ack_p50_micros"].as_f64().unwrap() > 0.0);
@@ -36,7 +37,8 @@ fn cat_output_round_trips() {
 fn all_input_formats_produce_same_log() {
     let tmp = TestDir::new();
     let text = numbered(0..300);
-    let (head, tail) = (&numbered(0..150), &numbered(150..300));
+    let head = &numbered(0..150);
+    let tail = &numbered(150..300);
     let skippable = b"\x5a\x2a\x4d\x18\x03\0\0\0abc";
     let formats: [(&str, Vec<u8>); 6] = [
         ("plain", text.clone()),
@@ -64,8 +66,9 @@ fn all_input_formats_produce_same_log() {
 #[test]
 fn multiple_inputs_are_read_in_order() {
     let tmp = TestDir::new();
-    let (plain, gzipped, empty) =
-        (tmp.file("one", &numbered(0..5)), tmp.file("two", &gzip(&numbered(5..9))), tmp.file("none", b""));
+    let plain = tmp.file("one", &numbered(0..5));
+    let gzipped = tmp.file("two", &gzip(&numbered(5..9)));
+    let empty = tmp.file("none", b"");
     let dir = tmp.arg("log");
     run_with(&format!("ingest {plain} {empty} - {gzipped} --dir {dir}"), &numbered(100..102)).success();
     let expected = [numbered_ids(0..5), numbered_ids(100..102), numbered_ids(5..9)].concat();

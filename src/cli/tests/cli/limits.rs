@@ -93,7 +93,8 @@ fn tail_does_not_leak_descriptors() {
 #[test]
 fn file_size_limit_causes_error_instead_of_signal() {
     let tmp = TestDir::new();
-    let (dir, input) = (tmp.arg("log"), tmp.file("input", &bulk_records(1000)));
+    let dir = tmp.arg("log");
+    let input = tmp.file("input", &bulk_records(1000));
     let line = format!("ingest {input} --dir {dir}");
     // The log falls back to smaller segments as long as a batch fits.
     let output: CliOutput = limited("ulimit -f 2048", &line).output().unwrap().into();
@@ -111,7 +112,8 @@ fn file_size_limit_causes_error_instead_of_signal() {
 fn huge_metadata_list_is_parsed_in_bounded_memory_at_full_size() {
     let tmp = TestDir::new();
     // Eight bytes per value plus the ID just exceed the record limit. The process gets 48 bytes per value.
-    let (id, ones) = ("a".repeat(1000), "1,".repeat((8 << 20) - 100));
+    let id = "a".repeat(1000);
+    let ones = "1,".repeat((8 << 20) - 100);
     let line = format!(r#"{{"id":"{id}","operation":"ADD","metadata":{{"n":[{ones}1]}}}}"#);
     let line = tmp.file("ones", line.as_bytes());
     let line = format!("ingest --dir {} --producers 1 {line}", tmp.arg("log"));

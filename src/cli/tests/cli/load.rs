@@ -85,7 +85,8 @@ fn forgotten_load_is_refused() {
     for flags in ["", "--collection default"] {
         for name in ["", "--load-id a"] {
             let tmp = TestDir::new();
-            let (dir, migrated) = (tmp.arg("log"), tmp.arg("migrated"));
+            let dir = tmp.arg("log");
+            let migrated = tmp.arg("migrated");
             let output = run_with(&format!("ingest --log {dir} {flags} {name}"), &numbered(0..3));
             let repeat = |log: &str| {
                 let command = format!("ingest --log {log} {flags} --load-id {}", load_id(&output.stderr));

@@ -76,7 +76,8 @@ impl Model {
     }
 
     fn ingest(&mut self, (file, collection): (&str, &str)) -> String {
-        let (batch, producers) = (1 + self.rng.u64(..20), 1 + self.rng.u64(..3));
+        let batch = 1 + self.rng.u64(..20);
+        let producers = 1 + self.rng.u64(..3);
         let durability = ["sync", "buffered"][self.rng.u64(..2) as usize];
         format!(
             "ingest {} --dir {} --collection {collection} --load-id {file} --batch {batch} \

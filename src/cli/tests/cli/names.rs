@@ -70,7 +70,8 @@ fn collection_that_is_named_like_a_uuid_is_spelled_by_its_id() {
 #[test]
 fn id_without_hyphens_is_answered_with_its_spelling() {
     let tmp = TestDir::new();
-    let (dir, hint) = (tmp.arg("log"), format!("write id:{UUID} "));
+    let dir = tmp.arg("log");
+    let hint = format!("write id:{UUID} ");
     run_with(&format!("ingest --dir {dir} --collection id:{UUID}"), &numbered(0..3)).success();
     for command in [
         "cat --offset 3",

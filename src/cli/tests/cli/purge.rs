@@ -156,7 +156,8 @@ fn purge_reports_reclaimed_space() {
             .map(|entry| entry.metadata().unwrap().len())
             .sum()
     };
-    let (files, bytes) = (segment_count(&dir) as u64, disk_usage());
+    let files = segment_count(&dir) as u64;
+    let bytes = disk_usage();
     let y = run(&format!("cat --dir {dir} --collection y")).success();
     let summary = run(&format!("purge --dir {dir} --collection x --to 1001 --json")).json();
     let field = |name: &str| summary[name].as_u64().unwrap();
@@ -319,7 +320,8 @@ fn chromas_cursor_cannot_be_advanced_or_dropped() {
 #[test]
 fn records_that_chroma_has_compacted_are_not_consumed() {
     let tmp = TestDir::new();
-    let (log, dir) = (stratalog::Log::open(tmp.path("log")).unwrap(), tmp.arg("log"));
+    let log = stratalog::Log::open(tmp.path("log")).unwrap();
+    let dir = tmp.arg("log");
     log.stream("a").cursor(CHROMA_RETENTION_CURSOR).open().unwrap();
     let compacted = log.stream("a").append(["needed"]).unwrap().first_seq_id;
     log.stream("a").cursor("compaction").advance(compacted).unwrap();

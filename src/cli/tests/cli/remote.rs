@@ -50,7 +50,8 @@ fn commands_work(log: &str) {
     assert_eq!(run_with(&format!("ingest --log {log} --json"), input.as_bytes()).json()["records"], 200);
     let all = json_lines(&cli("cat --fields collection,seq_id,time").success());
     assert_eq!(all[150]["collection"], "b");
-    let (seq_id, time) = (|n: usize| &all[n]["seq_id"], |n: usize| all[n]["time"].as_str().unwrap());
+    let seq_id = |n: usize| &all[n]["seq_id"];
+    let time = |n: usize| all[n]["time"].as_str().unwrap();
 
     expect("cat", 0..200);
     expect(&format!("cat --collection a --from {} --to {}", seq_id(3), seq_id(6)), 3..7);
@@ -228,7 +229,8 @@ fn ingest_stops_at_rejected_batch() {
 fn load_stops_if_it_is_forgotten_while_it_runs() {
     let log = Ingest::ephemeral().unwrap();
     let service = Service::with(log.clone(), Config::default());
-    let (url, local) = (&service.url, log.log().unwrap());
+    let url = &service.url;
+    let local = log.log().unwrap();
     let load = start_load(url);
     local.admin().forget_producers(local.committed()).unwrap();
     finish_load(load, &numbered(1..3)).failure(1);
@@ -242,7 +244,8 @@ fn full_disk_is_freed_without_restart() {
     disk.set_capacity(Some(2 << 20));
     let service =
         Service::with(IngestOptions::new().open_storage(Arc::new(disk)).unwrap(), Config::default());
-    let (url, input) = (&service.url, bulk_records(1000));
+    let url = &service.url;
+    let input = bulk_records(1000);
     run_with(&format!("ingest --log {url} --batch 10 --load-id a"), &input).fails_with(1, "volume is full");
     for command in ["stat --streams", "cursors", "purge --keep-bytes 100KB", "compact"] {
         run(&format!("{command} {url}")).success();
@@ -254,7 +257,8 @@ fn full_disk_is_freed_without_restart() {
 #[test]
 fn repaired_log_is_read_backed_up_and_erased() {
     let tmp = TestDir::new();
-    let (dir, backup) = (tmp.arg("log"), tmp.arg("backup"));
+    let dir = tmp.arg("log");
+    let backup = tmp.arg("backup");
     run_with(&format!("ingest --dir {dir} --batch 10"), &bulk_records(50)).success();
     let last = &run(&format!("tail {dir} -n 1")).json()["seq_id"];
     let segment = tmp.path("log/00000000000000000001.segment");

@@ -29,12 +29,15 @@ fn names(directory: &Path) -> Vec<String> {
 #[test]
 fn snapshot_of_live_log_can_be_restored() {
     let tmp = TestDir::new();
-    let (dir, target, restored) = (tmp.arg("log"), tmp.arg("backup"), tmp.arg("restored"));
+    let dir = tmp.arg("log");
+    let target = tmp.arg("backup");
+    let restored = tmp.arg("restored");
     let log = small_segments().open(tmp.path("log")).unwrap();
     fill(&log, 130);
     let summary = run(&format!("snapshot --dir {dir} {target} --json")).json();
     assert_eq!(summary["seq_id"], log.committed().0);
-    let (written, total) = (summary["written_bytes"].as_u64(), summary["bytes"].as_u64());
+    let written = summary["written_bytes"].as_u64();
+    let total = summary["bytes"].as_u64();
     assert!(written < Some(70_000) && total > Some(390_000), "{summary}");
     let text = run(&format!("snapshot --dir {dir} {}", tmp.arg("second"))).text();
     assert!(text.contains(&format!("up to SeqId {}", log.committed())) && text.contains("shared"), "{text}");
@@ -64,7 +67,8 @@ fn independent_copy_is_not_reported_as_shared() {
 #[test]
 fn occupied_destination_is_rejected() {
     let tmp = TestDir::new();
-    let (dir, target) = (tmp.arg("log"), tmp.arg("backup"));
+    let dir = tmp.arg("log");
+    let target = tmp.arg("backup");
     run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).success();
     run(&format!("snapshot --dir {dir} {target}")).success();
     std::fs::create_dir(tmp.path("photos")).unwrap();
@@ -90,7 +94,8 @@ fn occupied_destination_is_rejected() {
 #[test]
 fn unfinished_snapshot_is_unusable() {
     let tmp = TestDir::new();
-    let (dir, target) = (tmp.arg("log"), tmp.arg("backup"));
+    let dir = tmp.arg("log");
+    let target = tmp.arg("backup");
     run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).success();
     run(&format!("snapshot --dir {dir} {target}")).success();
     let partial = tmp.arg("killed");
@@ -164,7 +169,8 @@ impl Backend for ThroughCli {
 
     fn read_after(&self, id: StreamId, seq_id: SeqId) -> ingest::Result<Vec<SeqId>> {
         // Another process sees the last commit once it has a witness.
-        let (dir, committed) = (self.1.arg("log"), self.0.log().unwrap().committed());
+        let dir = self.1.arg("log");
+        let committed = self.0.log().unwrap().committed();
         wait_until("the commit is visible", || Log::open_read_only(&dir).unwrap().committed() >= committed);
         let output = run(&format!("cat {dir} --collection id:{id} --from {}", seq_id.next()));
         if output.code == Some(0) {
@@ -302,7 +308,8 @@ fn destinations() -> Vec<tempfile::TempDir> {
 #[test]
 fn killed_snapshot_and_restore_are_complete_or_rejected() {
     let kills = env_or("KILLS", sized(2, 6));
-    let (dir, destinations) = (tempfile::tempdir().unwrap(), destinations());
+    let dir = tempfile::tempdir().unwrap();
+    let destinations = destinations();
     let source = dir.path().join("log");
     let log = Options::new().segment_bytes(64 << 10).open(&source).unwrap();
     let batch = |n: u64| Batch::one(&n.to_le_bytes().repeat(250));
@@ -334,7 +341,8 @@ fn killed_snapshot_and_restore_are_complete_or_rejected() {
             u32::from(was_killed)
         };
         for destination in &destinations {
-            let (target, restored) = (destination.path().join("copy"), destination.path().join("restored"));
+            let target = destination.path().join("copy");
+            let restored = destination.path().join("restored");
             let snapshot = format!("snapshot --dir {} {}", source.display(), target.display());
             let restore = format!("restore {} --dir {}", target.display(), restored.display());
             let mut durations = [&snapshot, &restore].map(|line| {

@@ -410,7 +410,8 @@ fn lagging_cursor_catches_up_with_output_file() {
 #[test]
 fn output_from_recreated_log_is_rejected() {
     let tmp = TestDir::new();
-    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let dir = tmp.arg("log");
+    let out = tmp.arg("out");
     let subscribe = |flags: &str| {
         run(&format!("subscribe --dir {dir} --collection default --until-idle 1ms --output {out} {flags}"))
     };
@@ -432,7 +433,8 @@ fn output_from_recreated_log_is_rejected() {
 #[test]
 fn output_from_diverged_copy_is_rejected() {
     let tmp = TestDir::new();
-    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let dir = tmp.arg("log");
+    let out = tmp.arg("out");
     let subscribe =
         || run(&format!("subscribe --dir {dir} --collection default --until-idle 1ms --output {out}"));
     run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
@@ -451,7 +453,8 @@ fn output_from_diverged_copy_is_rejected() {
 #[test]
 fn output_ending_in_purged_record_is_resumed() {
     let tmp = TestDir::new();
-    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let dir = tmp.arg("log");
+    let out = tmp.arg("out");
     let subscribe = || run(&format!("subscribe --dir {dir} --collection default --cursor c --output {out}"));
     run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
     subscribe().success();
@@ -464,7 +467,8 @@ fn output_ending_in_purged_record_is_resumed() {
 #[test]
 fn undelivered_deleted_records_require_skip_purged() {
     let tmp = TestDir::new();
-    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let dir = tmp.arg("log");
+    let out = tmp.arg("out");
     let subscribe =
         |flags: &str| run(&format!("subscribe --dir {dir} --collection default --output {out} {flags}"));
     for cursor in ["--cursor c", "--until-idle 1ms"] {

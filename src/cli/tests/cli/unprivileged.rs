@@ -48,7 +48,8 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
 
 #[test]
 fn verify_reports_an_unreadable_segment_as_a_permission_error() {
-    let (sandbox, segment) = (sandbox(0o555), "log/00000000000000000001.segment");
+    let sandbox = sandbox(0o555);
+    let segment = "log/00000000000000000001.segment";
     run_in(&sandbox, "ingest work/input --dir log").success();
     set_mode(sandbox.path(segment), 0o000);
     let error = run_in(&sandbox, "verify --dir log").failure(1);

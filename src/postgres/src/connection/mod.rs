@@ -53,7 +53,8 @@ impl Connection {
                 Err(error) => password_hint = format!("cannot use passfile {}: {error}", file.display()),
             }
         }
-        let (mut mode, mut fallback) = (address.tls.mode, address.tls.fallback);
+        let mut mode = address.tls.mode;
+        let mut fallback = address.tls.fallback;
         if host.is_unix_socket() {
             (mode, fallback) = (SslMode::Disable, None);
         }

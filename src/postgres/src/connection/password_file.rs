@@ -18,7 +18,8 @@ pub(super) fn find(file: &Path, host: &Host, config: &Config) -> io::Result<Vec<
         return Err(io::Error::other("it must be a regular file of up to 16 MiB with mode 0600"));
     }
     let name = if host.name == default_socket_directory() { "localhost" } else { &host.name };
-    let (database, user) = (config.get_dbname().unwrap_or_default(), config.get_user().unwrap_or_default());
+    let database = config.get_dbname().unwrap_or_default();
+    let user = config.get_user().unwrap_or_default();
     let keys = [name, &host.port.to_string(), database, user];
     let password = fs::read(file)?.split(|byte| b"\r\n".contains(byte)).find_map(|mut line| {
         for key in keys {

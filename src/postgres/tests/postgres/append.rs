@@ -20,7 +20,8 @@ use crate::support::{
 fn async_submits_preserve_order() {
     let ingest = open(&schema());
     let submit = |n: usize| {
-        let (id, record) = (collection(n as u128 % 3), record(format!("{n:04}")));
+        let id = collection(n as u128 % 3);
+        let record = record(format!("{n:04}"));
         ingest.collection(id).submit(&[record]).unwrap()
     };
     let pending: Vec<_> = (0..3_000).map(submit).collect();
@@ -94,7 +95,8 @@ fn subscription_waits_for_append_through_another_handle() {
 #[test]
 fn retry_through_another_handle_is_deduplicated() {
     let schema = schema();
-    let (first, second) = (open(&schema), open(&schema));
+    let first = open(&schema);
+    let second = open(&schema);
     for sequence in 1..=3 {
         let options = idempotent(ProducerId::from_u128(7), sequence);
         let original =
@@ -163,10 +165,13 @@ fn start_proxy(token: Cancellation) -> (String, mpsc::Receiver<Deliver>) {
     let (tx, rx) = mpsc::channel::<Deliver>();
     thread::spawn(move || {
         for client in listener.incoming() {
-            let (mut client, mut server) = (client.unwrap(), TcpStream::connect(&host).unwrap());
-            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            let mut client = client.unwrap();
+            let mut server = TcpStream::connect(&host).unwrap();
+            let mut from = server.try_clone().unwrap();
+            let mut to = client.try_clone().unwrap();
             thread::spawn(move || io::copy(&mut from, &mut to));
-            let (tx, token) = (tx.clone(), token.clone());
+            let tx = tx.clone();
+            let token = token.clone();
             thread::spawn(move || {
                 let mut buffer = vec![0; 1 << 16];
                 while let Ok(length @ 1..) = client.read(&mut buffer) {
@@ -193,7 +198,8 @@ fn start_proxy(token: Cancellation) -> (String, mpsc::Receiver<Deliver>) {
 #[test]
 fn delayed_attempt_of_cancelled_batch_writes_nothing() {
     for submit in [AppendOptions::default(), idempotent(ProducerId::from_bytes([1; 16]), 1)] {
-        let (token, id) = (Cancellation::default(), collection(1));
+        let token = Cancellation::default();
+        let id = collection(1);
         let (url, withheld) = start_proxy(token.clone());
         let ingest = options(&schema()).connect(&url).unwrap();
         token
@@ -220,9 +226,12 @@ fn start_failing_proxy(severity: &str, code: &str) -> String {
     let url = address().replace(&host, &listener.local_addr().unwrap().to_string());
     thread::spawn(move || {
         for client in listener.incoming() {
-            let (mut client, mut server) = (client.unwrap(), TcpStream::connect(&host).unwrap());
-            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-            let ((tx, rx), error) = (mpsc::channel(), Arc::clone(&error));
+            let mut client = client.unwrap();
+            let mut server = TcpStream::connect(&host).unwrap();
+            let mut from = server.try_clone().unwrap();
+            let mut to = client.try_clone().unwrap();
+            let (tx, rx) = mpsc::channel();
+            let error = Arc::clone(&error);
             thread::spawn(move || -> io::Result<()> {
                 let mut buffer = vec![0; 1 << 16];
                 while let length @ 1.. = client.read(&mut buffer)? {

@@ -96,10 +96,12 @@ fn detects_log_replaced_while_open() {
         let server = if name == dropped { direct_address() } else { address() };
         connect_with_deadline(schema, &format!("{server}?application_name={name}"), Duration::from_secs(5))
     };
-    let (reader, writer) = (open_as(replaced, "reader"), open_as(replaced, "writer"));
+    let reader = open_as(replaced, "reader");
+    let writer = open_as(replaced, "writer");
     let subscriber = open(replaced);
     let delivered = subscribe(&subscriber, collection(1));
-    let (reconnected, emptied) = (open_as(replaced, dropped), open_as(dropped, dropped));
+    let reconnected = open_as(replaced, dropped);
+    let emptied = open_as(dropped, dropped);
     sql(&address(), &format!("drop schema {replaced}, {dropped} cascade"));
     let terminate = "select pg_terminate_backend(pid, 20000) from pg_stat_activity";
     sql(&address(), &format!("{terminate} where application_name = '{dropped}'"));
@@ -125,7 +127,8 @@ fn detects_log_replaced_while_open() {
 /// Managed providers make a database read-only when its disk is nearly full.
 #[test]
 fn read_only_database_is_not_ready() {
-    let (schema, server) = (schema(), PrivateServer::start());
+    let schema = schema();
+    let server = PrivateServer::start();
     let ingest = connect_with_deadline(&schema, &server.address, Duration::from_secs(3));
     server.set("default_transaction_read_only", "on");
     wait_until("readiness fails", || {

@@ -24,7 +24,8 @@ struct Cost {
 }
 
 fn measure(server: &PrivateServer, task: impl FnOnce()) -> Cost {
-    let (start, next_xid) = (Instant::now(), "txid_snapshot_xmax(txid_current_snapshot())");
+    let start = Instant::now();
+    let next_xid = "txid_snapshot_xmax(txid_current_snapshot())";
     let first_xid = server.sql(&format!("select {next_xid} from pg_stat_statements_reset()"));
     task();
     let filter = "filter (where toplevel and query ~ 'collection|batches|cursors|emit_message')";
@@ -70,7 +71,8 @@ fn operations_do_no_redundant_work() {
     });
     assert!(cost.commits <= cost.background, "idle retention: {cost:?}");
 
-    let (daemon, id) = (&Daemon::start(&ingest), collection(100));
+    let daemon = &Daemon::start(&ingest);
+    let id = collection(100);
     daemon.push(id, "first");
     let cost = measure(&server, || (0..200).for_each(|_| assert!(daemon.scout(id).is_ok())));
     assert!(cost.commits <= cost.background && cost.statements <= 400 + cost.background, "scouts: {cost:?}");
@@ -130,7 +132,8 @@ fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
         let sql = "select sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) from pg_stat_user_tables";
         server.sql(sql).parse::<u64>().unwrap()
     };
-    let (before, ingest) = (rows_read(), options("log").connect(&server.address).unwrap());
+    let before = rows_read();
+    let ingest = options("log").connect(&server.address).unwrap();
     for _ in 0..10 {
         assert!(ingest.admin().lagging("c").unwrap().is_empty());
         assert!(ingest.admin().find_attributes("timer.", Some("timer/"), 10_000).unwrap().is_empty());

@@ -42,7 +42,8 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     pub(crate) fn start(ingest: &Ingest) -> Daemon {
-        let (runtime, mut config) = (Runtime::new().unwrap(), Config::default());
+        let runtime = Runtime::new().unwrap();
+        let mut config = Config::default();
         config.listen.set_port(0);
         config.backend = Some(ingest.address().to_owned().into());
         let incoming = runtime.block_on(async { TcpIncoming::bind(config.listen) }).unwrap();

@@ -120,7 +120,8 @@ fn writes_without_a_deadline_wait_for_the_database_in_order() {
             create trigger outage before insert on S.attributes for each row execute function S.fail(); \
             create trigger outage before insert on S.cursors for each row execute function S.fail()";
         sql(&address(), &outage.replace('S', &schema));
-        let (notes, other) = (ingest.collection(collection(1)), ingest.collection(collection(2)));
+        let notes = ingest.collection(collection(1));
+        let other = ingest.collection(collection(2));
         let mut pending = vec![notes.submit(&[record("first")]).unwrap()];
         std::thread::scope(|scope| {
             // This is not idempotent, so it cannot be repeated if the service's timeout cuts an attempt short.

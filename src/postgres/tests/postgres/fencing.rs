@@ -66,14 +66,16 @@ fn contents(log: &Ingest, id: StreamId) -> Vec<String> {
 /// Cancels writes to `id`, which is stored in `schema`, on one handle, and follows each with a write on
 /// another.
 fn check_cancelled_writes(schema: &str, id: StreamId, [first, second]: &[Ingest; 2]) {
-    let (old, new): (Write, Write) = (|log, id| append(log, id, "old"), |log, id| append(log, id, "new"));
+    let old: Write = |log, id| append(log, id, "old");
+    let new: Write = |log, id| append(log, id, "new");
     let delete: Write = |log, id| log.delete_log(id);
     for (function, abandoned, later, expected) in [
         ("append_batches", old, delete, &[][..]),
         ("append_batches", old, new, &["new"]),
         ("delete_collections", delete, new, &["new", "new"]),
     ] {
-        let (stall, token) = (Stall::next(schema, function), Cancellation::default());
+        let stall = Stall::next(schema, function);
+        let token = Cancellation::default();
         thread::scope(|scope| {
             let call = scope.spawn(|| token.scope(|| abandoned(first, id)));
             stall.wait();
@@ -114,7 +116,8 @@ fn cancelled_write_does_not_follow_a_later_one_by_another_route() {
 #[test]
 fn dropped_batch_precedes_a_later_one_by_another_route() {
     let schema = schema();
-    let (replica, direct) = (Daemon::start(&open(&schema)), open(&schema));
+    let replica = Daemon::start(&open(&schema));
+    let direct = open(&schema);
     let client = stratalog_client::connect(&replica.url).unwrap();
     let submit =
         |log: &Ingest, name, options: AppendOptions| log.collection(A).submit((&[record(name)], &options));

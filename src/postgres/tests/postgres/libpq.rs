@@ -85,12 +85,14 @@ impl Fixture {
 
     /// Tries each connection string and environment. A string that starts with `?` extends the server's URL.
     fn check(&self, cases: &[(&str, &str, Expected)]) {
-        let (port, sockets) = (self.server.sql("show port"), self.server.sql("show unix_socket_directories"));
+        let port = self.server.sql("show port");
+        let sockets = self.server.sql("show unix_socket_directories");
         let expand = |text: &str| text.replace("$PORT", &port).replace("$DIR", &sockets.replace('/', "%2F"));
         let mut mismatches = Vec::new();
         for (text, variables, expected) in cases {
             let prefix = if text.starts_with('?') { self.server.address.as_str() } else { "" };
-            let (text, variables) = (format!("{prefix}{}", expand(text)), expand(variables));
+            let text = format!("{prefix}{}", expand(text));
+            let variables = expand(variables);
             let run = |command: &mut Command| {
                 let variables = variables.split_terminator(';').map(|pair| pair.split_once('=').unwrap());
                 command.current_dir(&self.home).env("HOME", self.home.path()).envs(variables);

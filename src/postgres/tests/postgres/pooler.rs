@@ -59,7 +59,8 @@ fn statement_mode_and_unknown_database_are_rejected() {
 
 #[test]
 fn redirected_connection_does_not_write_to_another_log() {
-    let (other, schema) = (PrivateServer::start(), schema());
+    let other = PrivateServer::start();
+    let schema = schema();
     let other_log = options(&schema).connect(&other.address).unwrap();
     options(&schema).connect(&direct_address()).unwrap();
     let pooler = PgBouncer::start(&direct_address(), "");

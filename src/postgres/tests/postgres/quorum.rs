@@ -31,7 +31,8 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Cluster {
-        let (primary, directory) = (PrivateServer::start(), tempfile::tempdir().unwrap());
+        let primary = PrivateServer::start();
+        let directory = tempfile::tempdir().unwrap();
         primary.set("synchronous_standby_names", STANDBY_NAMES);
         // The standby does not reconnect, so the primary must not drop it while it is frozen.
         let url = format!("{}?application_name=receiver&options=-cwal_sender_timeout%3D0", primary.address);
@@ -77,7 +78,8 @@ impl Cluster {
     fn start_blocked_submit(&self, ingest: &Ingest) -> mpsc::Receiver<Result<SeqId>> {
         ingest.submit_embedding(collection(1), &record("before")).unwrap();
         self.freeze_standby();
-        let ((tx, rx), ingest) = (mpsc::channel(), ingest.clone());
+        let (tx, rx) = mpsc::channel();
+        let ingest = ingest.clone();
         thread::spawn(move || tx.send(ingest.submit_embedding(collection(1), &record("a"))).unwrap());
         rx
     }
@@ -103,7 +105,8 @@ impl Drop for Cluster {
 
 #[test]
 fn cancelled_commit_is_not_acknowledged() {
-    let (cluster, schema) = (Cluster::start(), schema());
+    let cluster = Cluster::start();
+    let schema = schema();
     let ingest = cluster.connect(&schema);
     let rx = cluster.start_blocked_submit(&ingest);
     cluster.cancel_commit("append");
@@ -116,8 +119,10 @@ fn cancelled_commit_is_not_acknowledged() {
 
 #[test]
 fn deduplicated_retry_waits_for_standby() {
-    let (cluster, schema) = (Cluster::start(), schema());
-    let (first, second) = (cluster.connect(&schema), cluster.connect(&schema));
+    let cluster = Cluster::start();
+    let schema = schema();
+    let first = cluster.connect(&schema);
+    let second = cluster.connect(&schema);
     first.submit_embedding(collection(1), &record("before")).unwrap();
     // Both handles share this process's epoch. Storing it would make the retry wait for a reason that does
     // not apply to a retry from another process.
@@ -129,7 +134,8 @@ fn deduplicated_retry_waits_for_standby() {
     let options = idempotent(ProducerId::from_u128(7), 1);
     let (tx, rx) = mpsc::channel();
     let submit = |ingest: Ingest| {
-        let (tx, options) = (tx.clone(), options.clone());
+        let tx = tx.clone();
+        let options = options.clone();
         thread::spawn(move || {
             tx.send(ingest.collection(collection(1)).append((&[record("a")], &options))).unwrap()
         });
@@ -145,7 +151,8 @@ fn deduplicated_retry_waits_for_standby() {
 
 #[test]
 fn role_database_and_url_settings_cannot_weaken_commits() {
-    let (cluster, name) = (Cluster::start(), schema());
+    let cluster = Cluster::start();
+    let name = schema();
     cluster.primary.sql(&format!("create role {name} login superuser"));
     cluster.primary.sql(&format!("create database {name}"));
     for setting in ["client_min_messages = error", "synchronous_commit = off"] {
@@ -182,8 +189,10 @@ fn role_database_and_url_settings_cannot_weaken_commits() {
 
 #[test]
 fn unreplicated_record_is_invisible() {
-    let (cluster, schema) = (Cluster::start(), schema());
-    let (writer, reader) = (cluster.connect(&schema), cluster.connect(&schema));
+    let cluster = Cluster::start();
+    let schema = schema();
+    let writer = cluster.connect(&schema);
+    let reader = cluster.connect(&schema);
     let first = writer.submit_embedding(collection(1), &record("before")).unwrap();
     let (tx, rx) = mpsc::channel();
     let delivery_tx = tx.clone();
@@ -199,7 +208,10 @@ fn unreplicated_record_is_invisible() {
     cluster.cancel_commit("append");
     let next_offset = format!("select max(next_offset) from {schema}.collections");
     wait_until("the record is visible on the primary", || cluster.primary.sql(&next_offset) == "3");
-    let (read_tx, count_tx, read_handle, count_handle) = (tx.clone(), tx, reader.clone(), reader.clone());
+    let read_tx = tx.clone();
+    let count_tx = tx;
+    let read_handle = reader.clone();
+    let count_handle = reader.clone();
     thread::spawn(move || {
         let records = read_handle.collection(collection(1)).read_page(LogOffset(2), 9, 1 << 20).unwrap();
         read_tx.send(format!("read {}", records[0].record.id())).unwrap();
@@ -221,7 +233,8 @@ fn unreplicated_record_is_invisible() {
 /// Deleting rows before the purge point is replicated could leave a gap after a failover.
 #[test]
 fn purge_deletes_rows_only_after_replication() {
-    let (cluster, schema) = (Cluster::start(), schema());
+    let cluster = Cluster::start();
+    let schema = schema();
     let ingest = cluster.connect(&schema);
     for n in 0..5 {
         ingest.submit_embedding(collection(1), &record(format!("{n}"))).unwrap();
@@ -243,7 +256,8 @@ fn purge_deletes_rows_only_after_replication() {
 
 #[test]
 fn rejects_unsafe_server_settings() {
-    let (cluster, schema) = (Cluster::start(), schema());
+    let cluster = Cluster::start();
+    let schema = schema();
     for (setting, value) in [("fsync", "off"), ("synchronous_standby_names", "")] {
         let previous = cluster.primary.sql(&format!("show {setting}"));
         cluster.primary.set(setting, value);
@@ -260,7 +274,8 @@ fn rejects_unsafe_server_settings() {
 
 #[test]
 fn database_owner_needs_no_other_privileges() {
-    let (cluster, name) = (Cluster::start(), format!("user_{}", schema()));
+    let cluster = Cluster::start();
+    let name = format!("user_{}", schema());
     cluster.primary.sql(&format!("create role {name} login"));
     cluster.primary.sql(&format!("create database {name} owner {name}"));
     let (_, host) = cluster.primary.address.rsplit_once('@').unwrap();
@@ -274,7 +289,8 @@ fn database_owner_needs_no_other_privileges() {
 
 #[test]
 fn clearing_standby_names_does_not_acknowledge_commit() {
-    let (cluster, schema) = (Cluster::start(), schema());
+    let cluster = Cluster::start();
+    let schema = schema();
     let ingest = cluster.connect(&schema);
     let rx = cluster.start_blocked_submit(&ingest);
     let waiting =
@@ -312,7 +328,8 @@ fn scrape(endpoint: SocketAddr) -> (String, Duration) {
 
 #[test]
 fn stalled_replication_does_not_block_metrics_or_shutdown() {
-    let (cluster, schema) = (Cluster::start(), schema());
+    let cluster = Cluster::start();
+    let schema = schema();
     let ingest = cluster.connect(&schema);
     ingest.submit_embedding(collection(1), &record("a")).unwrap();
     let mut config = Config::default();
@@ -321,7 +338,8 @@ fn stalled_replication_does_not_block_metrics_or_shutdown() {
     config.backend = Some(cluster.primary.address.clone().into());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let server = runtime.block_on(Server::bind(ingest.clone(), config)).unwrap();
-    let (status, (stop_tx, stop_rx)) = (server.status_address().unwrap(), oneshot::channel::<()>());
+    let status = server.status_address().unwrap();
+    let (stop_tx, stop_rx) = oneshot::channel::<()>();
     let task = runtime.spawn(server.run(async move { drop(stop_rx.await) }));
     for line in
         ["stratalog_newest_seq_id 1", "name=\"ready\"} 1", "name=\"standbys\"} 1", "name=\"primary_127.0.0.1"]
@@ -359,7 +377,8 @@ fn promote(standby: &ServerDirectory) {
 
 #[test]
 fn single_node_mode_waits_for_standby_added_later() {
-    let (primary, directory) = (PrivateServer::start(), ServerDirectory::new());
+    let primary = PrivateServer::start();
+    let directory = ServerDirectory::new();
     let ingest = options("log").deadline(Duration::from_secs(120)).connect(&primary.address).unwrap();
     let first = ingest.submit_embedding(collection(1), &record("a")).unwrap();
     primary.set("synchronous_standby_names", "*");
@@ -401,7 +420,8 @@ fn pooled_commit_waits_for_standby() {
 
 #[test]
 fn pooled_connection_follows_promotion_and_never_returns() {
-    let (old, new) = (PrivateServer::start(), ServerDirectory::new());
+    let old = PrivateServer::start();
+    let new = ServerDirectory::new();
     options("log").connect(&old.address).unwrap();
     let pooler = PgBouncer::start(&old.address, "");
     let ingest = options("log").deadline(Duration::from_secs(8)).connect(&pooler.address).unwrap();
@@ -432,7 +452,8 @@ fn check_connection_limit(cluster: &Cluster, address: &str) {
             assert_eq!(ingest.collection(collection(id)).log_offsets().unwrap().end, LogOffset(2));
         })
     };
-    let (writers, start) = ((1..=32).map(start_writer).collect::<Vec<_>>(), Instant::now());
+    let writers = (1..=32).map(start_writer).collect::<Vec<_>>();
+    let start = Instant::now();
     wait_until("a commit blocks", || cluster.count_processes("wait_event = 'SyncRep'") > 0);
     while start.elapsed() < outage {
         thread::sleep(Duration::from_secs(1));

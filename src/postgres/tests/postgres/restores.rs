@@ -44,7 +44,8 @@ fn assert_lost(log: &Ingest, lost: SeqId, previous: SeqId) {
 /// Goes back from 100 records to 50, and appends 80.
 fn check_restore(url: &str, back_up: impl FnOnce(), restore: impl FnOnce()) {
     let connect = || options("log").connect(url).unwrap();
-    let (writer, reader) = (connect(), connect());
+    let writer = connect();
+    let reader = connect();
     let previous = write(&writer, 50);
     back_up();
     let lost = write(&writer, 50);
@@ -83,7 +84,8 @@ fn recreate_database(name: &str, template: &str) {
 
 /// Restores a dump that was made with `flag`, in a transaction that starts with the SQL from `prepare`.
 fn check_dump(flag: &str, prepare: impl FnOnce(&str) -> String) {
-    let ((name, url), directory) = (create_database(), ServerDirectory::new());
+    let (name, url) = create_database();
+    let directory = ServerDirectory::new();
     let dump = || run(directory.command("pg_dump").args([flag, "-f", "dump", &url]));
     check_restore(&url, dump, || {
         let args = ["-X1", "-vON_ERROR_STOP=on", "-c", &prepare(&name), "-f", "dump", &url];
@@ -121,7 +123,8 @@ fn data_only_dump_under_any_clock() {
 
 #[test]
 fn database_from_a_template() {
-    let ((name, url), template) = (create_database(), schema());
+    let (name, url) = create_database();
+    let template = schema();
     let back_up = || {
         let disconnect =
             format!("select pg_terminate_backend(pid) from pg_stat_activity where datname = '{name}'");
@@ -133,7 +136,8 @@ fn database_from_a_template() {
 
 #[test]
 fn repeated_batch_in_another_collection_does_not_hide_a_loss() {
-    let ((name, url), template) = (create_database(), schema());
+    let (name, url) = create_database();
+    let template = schema();
     let log = options("log").connect(&url).unwrap();
     let first = testkit::idempotent(stratalog::ProducerId::from_u128(1), 1);
     let repeat = || log.collection(B).append((&[record("b")], &first)).unwrap();
@@ -251,7 +255,8 @@ fn promotion_of_a_lagging_standby() {
 fn restarts_and_vacuum_lose_no_position() {
     let server = PrivateServer::start();
     let log = options("log").connect(&server.address).unwrap();
-    let (delivered, first) = (subscribe(&log, A), write(&log, 1));
+    let delivered = subscribe(&log, A);
+    let first = write(&log, 1);
     server.sql("vacuum (full, freeze) log.metadata, log.spans");
     assert_eq!(write(&log, 1), first.next());
     server.control("stop", 1);
@@ -270,7 +275,8 @@ fn fork_and_deletion_keep_the_history() {
     let log = open(&schema());
     let previous = write(&log, 5);
     log.collection(A).fork(B, LogOffset(1)).unwrap();
-    let (foreign, fork) = (write(&log, 5), log.collection(B));
+    let foreign = write(&log, 5);
+    let fork = log.collection(B);
     fork.append(&vec![record("b"); 10]).unwrap();
     assert_eq!(fork.read(previous..).unwrap().count(), 11);
     assert_eq!(divergence(fork.purge(foreign)), (foreign, previous));

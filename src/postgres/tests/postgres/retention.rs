@@ -69,7 +69,8 @@ fn size_limits_purge_the_same_records_as_a_directory() {
     let mut rng = fastrand::Rng::with_seed(1);
     for step in 0..400 {
         let [action, id, n] = [16, 4, 30].map(|bound| rng.u64(..bound));
-        let (id, limit) = (collection(id.into()), n * 10_000 + 8_000);
+        let id = collection(id.into());
+        let limit = n * 10_000 + 8_000;
         let [expected, actual] = logs.each_ref().map(|log| {
             let start = log.collection(id).log_offsets().unwrap().start;
             match (action, log.collection(id).seq_id_at(start).unwrap()) {
@@ -96,7 +97,8 @@ fn size_limits_purge_the_same_records_as_a_directory() {
 
 #[test]
 fn replicas_enforce_a_size_limit_without_purging_too_much() {
-    let (schema, limits) = (schema(), Retention::new().max_log_bytes(105_000));
+    let schema = schema();
+    let limits = Retention::new().max_log_bytes(105_000);
     let replicas =
         [(); 3].map(|()| options(&schema).retention_up_to_cursors(limits).connect(&address()).unwrap());
     let submit = |n: usize| replicas[0].collection([A, B][n % 2]).submit(&[large_record()]);
@@ -117,7 +119,8 @@ fn replicas_enforce_a_size_limit_without_purging_too_much() {
 
 #[test]
 fn age_limits_stop_at_cursors_or_overrun_them() {
-    let (schema, id) = (schema(), collection(1));
+    let schema = schema();
+    let id = collection(1);
     let ingest = open(&schema);
     for _ in 0..5 {
         ingest.submit_embedding(id, &record("a")).unwrap();

@@ -39,7 +39,8 @@ fn schema_matches_version_1() {
 
 #[test]
 fn open_handle_stops_writing_when_the_version_rises() {
-    let (schema, id) = (schema(), collection(1));
+    let schema = schema();
+    let id = collection(1);
     let ingest = options(&schema).connect(&address()).unwrap();
     let seq_ids = ingest.submit_embeddings(id, &[record("a"), record("b")]).unwrap();
     ingest.collection(id).cursor("reader").advance(seq_ids[0]).unwrap();
@@ -88,7 +89,8 @@ fn schema_owner_can_create_a_log() {
 
 #[test]
 fn table_privileges_suffice() {
-    let ((role, url), schema) = (create_role(), schema());
+    let (role, url) = create_role();
+    let schema = schema();
     let owner = open(&schema);
     owner.submit_embeddings(collection(1), &["a", "b", "c", "d"].map(record)).unwrap();
     owner.collection(collection(1)).cursor("reader").advance(seq_id(&owner, collection(1), 2)).unwrap();

@@ -150,7 +150,8 @@ impl PgBouncer {
     }
 
     fn write_databases(directory: &ServerDirectory, server: &str) {
-        let (host, port) = (sql(server, "show unix_socket_directories"), sql(server, "show port"));
+        let host = sql(server, "show unix_socket_directories");
+        let port = sql(server, "show port");
         let config = format!("[databases]\npostgres = host={host} port={port} user=postgres\n");
         std::fs::write(directory.0.path().join("databases.ini"), config).unwrap();
     }

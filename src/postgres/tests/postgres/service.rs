@@ -80,9 +80,11 @@ fn killed_service_writes_each_batch_once() {
     let mut services = [free_port(), free_port()].map(|port| Service::start(port, &schema));
     let clients: Vec<_> = (0..8).map(|n| services[n % 2].client()).collect();
     // The number of batches that each service has acknowledged.
-    let (acks, is_stopped) = (Arc::new([0, 0].map(AtomicUsize::new)), Arc::new(AtomicBool::new(false)));
+    let acks = Arc::new([0, 0].map(AtomicUsize::new));
+    let is_stopped = Arc::new(AtomicBool::new(false));
     let start_writer = |(writer, client): (usize, Ingest)| {
-        let (acks, is_stopped) = (Arc::clone(&acks), Arc::clone(&is_stopped));
+        let acks = Arc::clone(&acks);
+        let is_stopped = Arc::clone(&is_stopped);
         thread::spawn(move || {
             for n in (0..).take_while(|_| !is_stopped.load(Ordering::SeqCst)) {
                 let batch: Vec<_> = (0..5).map(|k| record(format!("{writer} {n} {k}"))).collect();

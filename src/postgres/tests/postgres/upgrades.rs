@@ -9,7 +9,8 @@ use crate::support::{A, B, options, record, run, subscribe};
 
 /// Starts a server on timeline 2, and one on timeline 1. Also returns an address that lists both.
 fn start_servers() -> (PrivateServer, PrivateServer, String) {
-    let (old, new) = (PrivateServer::start(), PrivateServer::start_unrelated());
+    let old = PrivateServer::start();
+    let new = PrivateServer::start_unrelated();
     old.sql("alter system set wal_level = logical");
     std::fs::write(old.sql("show data_directory") + "/standby.signal", "").unwrap();
     old.control("stop", 1);
@@ -36,7 +37,8 @@ fn check_move(address: &str, move_log: impl FnOnce()) -> Ingest {
 
 #[test]
 fn logical_replication_after_a_failover() {
-    let ((old, new, address), directory) = (start_servers(), ServerDirectory::new());
+    let (old, new, address) = start_servers();
+    let directory = ServerDirectory::new();
     new.control("stop", 1);
     let log = check_move(&address, || {
         new.control("start", 1);
@@ -68,7 +70,8 @@ fn logical_replication_after_a_failover() {
 #[test]
 #[ignore = "slow; runs with the failover tests"]
 fn pg_upgrade_after_a_failover() {
-    let ((old, new, address), directory) = (start_servers(), ServerDirectory::new());
+    let (old, new, address) = start_servers();
+    let directory = ServerDirectory::new();
     let [from, to] = [&old, &new].map(|server| server.sql("show data_directory"));
     new.control("stop", 1);
     check_move(&address, || {

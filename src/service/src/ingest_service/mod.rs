@@ -354,7 +354,8 @@ impl ingest_server::Ingest for IngestService {
 
     async fn fork(&self, request: Request<ForkRequest>) -> Reply<ForkResponse> {
         self.handle_once(request, |state, request| {
-            let (source, target) = (parse_collection(&request.source)?, parse_collection(&request.target)?);
+            let source = parse_collection(&request.source)?;
+            let target = parse_collection(&request.target)?;
             let last = state.ingest.collection(source).fork(target, LogOffset(request.from_log_offset))?;
             Ok(ForkResponse { log_offset: last.0 })
         })
@@ -363,7 +364,8 @@ impl ingest_server::Ingest for IngestService {
 
     async fn r#continue(&self, request: Request<ContinueRequest>) -> Reply<ContinueResponse> {
         self.handle(request, |state, request| {
-            let (id, next) = (parse_collection(&request.collection)?, request.next_log_offset);
+            let id = parse_collection(&request.collection)?;
+            let next = request.next_log_offset;
             if next > MAX_START_OFFSET {
                 let error =
                     stratalog::Error::out_of_range("log_offset", format!("at most {MAX_START_OFFSET}"), next);

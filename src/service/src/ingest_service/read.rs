@@ -30,7 +30,8 @@ pub(super) async fn read(
     let records = if request.max_records == 0 { DEFAULT_PAGE_RECORDS } else { request.max_records };
     let bytes = if request.max_bytes == 0 { DEFAULT_PAGE_BYTES } else { request.max_bytes };
     // Half of the message is reserved for encoding overhead.
-    let (budget, limit) = (&state.budget, state.config.limits.max_message_bytes / 2);
+    let budget = &state.budget;
+    let limit = state.config.limits.max_message_bytes / 2;
     let bytes = bytes.min(limit);
     let records = u64::from(records).min(limit / RECORD_OVERHEAD_BYTES) as usize;
     let mut size = PageSize { records, bytes }.within_share(budget);

@@ -114,7 +114,8 @@ async fn enqueue_all(
             () = state.shutdown.cancelled() => return Err(shutting_down()),
         };
         let Some(request) = request else { return Ok(()) };
-        let (received, deadline) = (Instant::now(), deadline(&request)?);
+        let received = Instant::now();
+        let deadline = deadline(&request)?;
         let token = token.expiring_at(deadline.map(Instant::into_std));
         let pending = with_deadline(deadline, &token, enqueue(&state, &hooks, request, &token)).await?;
         CallResources::current().release_request();

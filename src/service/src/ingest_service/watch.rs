@@ -34,7 +34,8 @@ pub(super) fn watch(
         let mut subscriptions = state.metrics.track_subscriptions(0);
         let mut listener = state.commits.listener();
         let mut memory = Reservation::default();
-        let (mut requests, mut reported) = (0, 0);
+        let mut requests = 0;
+        let mut reported = 0;
         // PostgreSQL numbers each collection separately, so it has no log-wide progress to report.
         let has_global_order = state.ingest.admin().is_nonblocking();
         let mut ticker = time::interval(PROGRESS_INTERVAL);

@@ -77,7 +77,8 @@ impl Budget {
     pub(crate) fn new(limits: &Limits, shutdown: CancellationToken) -> Self {
         // Six units hold the largest message, which is at most a sixth of the budget.
         let unit = limits.max_memory_bytes / 32;
-        let (calls, work) = (Pool::new(12 * unit), Pool::new(12 * unit));
+        let calls = Pool::new(12 * unit);
+        let work = Pool::new(12 * unit);
         let windows = calls.part(4 * unit);
         Budget {
             // The two kinds of reads together leave a quarter of `calls` for writes and health checks.

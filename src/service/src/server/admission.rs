@@ -117,7 +117,8 @@ impl Admission {
     /// Decides from the headers whether a call may proceed, and adds its [`Role`] to the extensions.
     fn admit(self: Arc<Self>, request: &mut Request) -> Result<Call, Status> {
         let peer: &Arc<Peer> = request.extensions().get().ok_or_else(|| internal("unknown connection"))?;
-        let (path, authorization) = (request.uri().path(), request.headers().get(AUTHORIZATION));
+        let path = request.uri().path();
+        let authorization = request.headers().get(AUTHORIZATION);
         let method = self.methods.get(path).ok_or_else(|| Status::unimplemented("unknown method"))?;
         let mut granted = None;
         if let Some(role) = method.role {
@@ -139,7 +140,8 @@ impl Admission {
         } else {
             Reservation::default()
         };
-        let (resources, authorization) = (CallResources::new(overhead), authorization.cloned());
+        let resources = CallResources::new(overhead);
+        let authorization = authorization.cloned();
         if let Some(role) = granted {
             request.extensions_mut().insert(role);
         }

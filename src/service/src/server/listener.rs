@@ -76,7 +76,8 @@ impl Listener {
         // The connection limit bounds the channel.
         let (tx, rx) = mpsc::unbounded_channel();
         tokio::spawn(self.accept(peers, move |stream, registration| {
-            let (tls, tx) = (credentials.tls(), tx.clone());
+            let tls = credentials.tls();
+            let tx = tx.clone();
             async move {
                 let stream = match tls {
                     Some(tls) => tls.accept(stream).await,
@@ -134,7 +135,8 @@ impl Listener {
         peers: Arc<Peers>,
         handle: impl Fn(TcpStream, Registration) -> F,
     ) {
-        let (mut ticker, warnings) = (time::interval(STALL_CHECK_INTERVAL), Throttle::default());
+        let mut ticker = time::interval(STALL_CHECK_INTERVAL);
+        let warnings = Throttle::default();
         ticker.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
@@ -150,7 +152,8 @@ impl Listener {
                     // Responses are small and latency-sensitive.
                     let _ = stream.set_nodelay(true);
                     let registration = peers.register(address).await;
-                    let (closed, task) = (registration.peer.closed(), handle(stream, registration));
+                    let closed = registration.peer.closed();
+                    let task = handle(stream, registration);
                     tokio::spawn(async {
                         tokio::select! {
                             _ = task => {}

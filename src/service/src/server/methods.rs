@@ -29,7 +29,8 @@ impl Methods {
         let mut descriptors = FileDescriptorSet::decode(stratalog_proto::DESCRIPTORS)?;
         descriptors.merge(tonic_health::pb::FILE_DESCRIPTOR_SET)?;
         descriptors.merge(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)?;
-        let (mut types, mut methods) = (HashMap::new(), HashMap::new());
+        let mut types = HashMap::new();
+        let mut methods = HashMap::new();
         for file in &descriptors.file {
             collect_types(&format!(".{}", file.package()), &file.message_type, &mut types);
         }

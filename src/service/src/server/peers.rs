@@ -48,7 +48,9 @@ struct Table {
 
 impl Peers {
     pub(super) fn new(state: Arc<State>, capacity: Capacity) -> Arc<Self> {
-        let (table, anonymous_removed, warnings) = Default::default();
+        let table = Default::default();
+        let anonymous_removed = Default::default();
+        let warnings = Default::default();
         Arc::new(Peers { state, capacity, table, anonymous_removed, warnings })
     }
 

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn producers_expire_on_time_despite_restarts_and_deletions() {
-        let (storage, stream) = (MemoryStorage::new(), testkit::stream(1));
+        let storage = MemoryStorage::new();
+        let stream = testkit::stream(1);
         let mut written = Vec::new();
         for minute in 0..70u32 {
             let log = testkit::open(&testkit::manual_options(), &storage);
@@ -106,8 +107,8 @@ mod tests {
             log.stream(stream).delete().unwrap();
             IdleProducers::load(log.clone()).tick(MINUTE).unwrap();
             for (id, written_at) in &written {
-                let (age, limit) =
-                    ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(Duration::MAX / 3));
+                let age = (minute - written_at) * MINUTE;
+                let limit = id.time_to_live().unwrap_or(Duration::MAX / 3);
                 match log.last_sequence(*id).unwrap() {
                     Some(_) => assert!(age <= limit * 3 / 2, "{id} was kept for {age:?}"),
                     None => assert!(age >= limit, "{id} was forgotten after {age:?}"),

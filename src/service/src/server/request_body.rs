@@ -37,7 +37,8 @@ impl RequestBody {
     pub(super) async fn limit(request: Request, call: Arc<Call>) -> Result<Request, Status> {
         let (mut head, body) = request.into_parts();
         let input = Input { frames: body.into_data_stream(), unread: Bytes::new() };
-        let (method, mut body) = (Arc::clone(&call.method), RequestBody { input, call, window: None });
+        let method = Arc::clone(&call.method);
+        let mut body = RequestBody { input, call, window: None };
         if !method.streams_requests {
             return Ok(Request::from_parts(head, body.next_message().await?.into()));
         }
@@ -71,7 +72,8 @@ impl RequestBody {
     /// Returns one message, including its header, once there is enough memory to process it.
     async fn next_message(&mut self) -> Result<Bytes, Status> {
         let message = self.receive().await?;
-        let (call, contents) = (&self.call, &message[HEADER_BYTES..]);
+        let call = &self.call;
+        let contents = &message[HEADER_BYTES..];
         if !call.method.streams_requests
             && before_timeout(call, Instant::now(), self.input.has_more()).await?
         {
@@ -94,7 +96,8 @@ impl RequestBody {
     }
 
     async fn receive(&mut self) -> Result<Vec<u8>, Status> {
-        let (call, mut message) = (Arc::clone(&self.call), Vec::new());
+        let call = Arc::clone(&self.call);
+        let mut message = Vec::new();
         before_timeout(&call, Instant::now(), self.input.read(&mut message, HEADER_BYTES)).await?;
         let len = u64::from(message.last_chunk().copied().map_or(0, u32::from_be_bytes));
         let limit = call.method.max_request_bytes;
@@ -123,7 +126,8 @@ impl RequestBody {
     /// uploads.
     async fn reserve_upload(&mut self, len: u64) -> Result<Reservation, Status> {
         let call = Arc::clone(&self.call);
-        let (budget, uploads) = (call.budget(), &call.guard.peer().uploads);
+        let budget = call.budget();
+        let uploads = &call.guard.peer().uploads;
         let turn = match uploads.try_acquire(len) {
             Some(turn) => turn,
             None => {
@@ -147,7 +151,8 @@ impl RequestBody {
 
     fn reserve_window(&mut self) -> Result<(), Status> {
         if self.window.is_none() {
-            let (budget, method) = (self.call.budget(), &self.call.method);
+            let budget = self.call.budget();
+            let method = &self.call.method;
             let quota = if method.streams_requests { method.quota } else { Quota::Windows };
             self.window = Some(budget.admit(quota, budget.stream_window().into())?);
         }

@@ -44,7 +44,8 @@ impl ResponseBody {
         }
         let raw = RawBody::take(response.extensions()).map(Body::from_stream);
         response.map(|inner| {
-            let (is_reserved, inner) = (raw.is_some(), raw.unwrap_or(inner));
+            let is_reserved = raw.is_some();
+            let inner = raw.unwrap_or(inner);
             ResponseBody { inner, is_reserved, call, current: None, _gauge }.into_body()
         })
     }
@@ -99,7 +100,8 @@ impl ResponseBody {
 
     /// Waits for the memory to keep a frame that tonic has encoded until the client has read it.
     async fn reserve(call: &Call, len: u64) -> Result<Option<Reservation>, Status> {
-        let (budget, is_unary) = (call.budget(), !call.method.streams_responses);
+        let budget = call.budget();
+        let is_unary = !call.method.streams_responses;
         let memory = if len <= INCLUDED_BYTES {
             None
         } else if let Some(memory) = budget.try_reserve(Queue::Reads, len) {

@@ -191,7 +191,8 @@ pub(crate) async fn instrument(
     request: Request,
     next: Next,
 ) -> Response {
-    let (start, path) = (Instant::now(), request.uri().path().to_owned());
+    let start = Instant::now();
+    let path = request.uri().path().to_owned();
     let span = traces.map(|traces| (traces, TraceExporter::start_span(request.headers())));
     let response = next.run(request).await;
     // A failed call has its status in the headers. A successful one sends it in the trailers.

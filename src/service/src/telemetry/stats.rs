@@ -163,8 +163,8 @@ impl Stats {
         let largest = backlogs.iter().take(MAX_LISTED).map(|backlog| {
             let collection = backlog.stream.to_string();
             let listed = totals.largest_collections.iter().find(|listed| listed.collection == collection);
-            let (name, bytes) =
-                (listed.and_then(|listed| listed.name.clone()), bytes.get(&backlog.stream).copied());
+            let name = listed.and_then(|listed| listed.name.clone());
+            let bytes = bytes.get(&backlog.stream).copied();
             BacklogStats {
                 collection: CollectionStats { collection, name, records: backlog.records, bytes },
                 first_log_offset: backlog.first_log_offset.0,
@@ -183,7 +183,8 @@ impl Stats {
             ..totals
         };
         if let Some(log) = state.ingest.log() {
-            let (usage, recorder) = (log.admin().disk_usage().map_err(Error::from)?, new_recorder());
+            let usage = log.admin().disk_usage().map_err(Error::from)?;
+            let recorder = new_recorder();
             with_local_recorder(&recorder, || log.admin().record_metrics()).map_err(Error::from)?;
             stats.log_gauges = recorder.handle().render();
             stats.log_bytes = Some(usage.log_bytes);
@@ -280,8 +281,8 @@ impl CursorStats {
         cursors: Vec<Cursor>,
         offsets: &HashMap<StreamId, Range<LogOffset>>,
     ) -> BTreeMap<String, CursorStats> {
-        let (mut totals, mut consumers) =
-            (BTreeMap::<_, CursorStats>::new(), BTreeMap::<_, CursorStats>::new());
+        let mut totals = BTreeMap::<_, CursorStats>::new();
+        let mut consumers = BTreeMap::<_, CursorStats>::new();
         for cursor in cursors {
             let next = cursor.log_offset.next();
             let lag = offsets
@@ -336,7 +337,9 @@ impl StatsCollector {
         if let Ok(mut valid_until) = Arc::clone(&self.sizes_valid_until).try_lock_owned()
             && Instant::now() >= *valid_until
         {
-            let (state, cache, start) = (Arc::clone(&self.state), Arc::clone(&self.sizes), Instant::now());
+            let state = Arc::clone(&self.state);
+            let cache = Arc::clone(&self.sizes);
+            let start = Instant::now();
             let task = tokio::task::spawn_blocking(move || {
                 let Ok(sizes) = state.ingest.collection_sizes() else { return };
                 *cache.lock() = Arc::new(sizes);
@@ -385,7 +388,8 @@ impl StatsCollector {
         let sizes = Arc::clone(&self.sizes.lock());
         let guard = querying.lock_owned().await;
         let task = tokio::task::spawn_blocking(move || {
-            let (_guard, previous) = (guard, cached.lock().clone());
+            let _guard = guard;
+            let previous = cached.lock().clone();
             let stats = Stats::query(&state, &*cluster, &sizes, previous);
             let stats = stats.inspect_err(|error| report_background_error("statistics", error));
             stats.map(|stats| *cached.lock() = stats).is_ok()

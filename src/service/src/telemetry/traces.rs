@@ -104,7 +104,8 @@ fn parent_span(headers: &HeaderMap) -> Option<SpanContext> {
         }
         None => (header("chroma-traceid")?, header("chroma-spanid")?, 1),
     };
-    let (trace, span) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(span).ok()?);
+    let trace = TraceId::from_hex(trace).ok()?;
+    let span = SpanId::from_hex(span).ok()?;
     let context = SpanContext::new(trace, span, TraceFlags::new(flags), true, TraceState::NONE);
     context.is_valid().then_some(context)
 }

@@ -74,7 +74,8 @@ async fn malformed_token_fails_startup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subscription_resumes_when_token_is_accepted_again() {
-    let (log, upstream) = (TestLog::new(), proxy::Upstream::default());
+    let log = TestLog::new();
+    let upstream = proxy::Upstream::default();
     let address = proxy::switchable(upstream.clone()).await;
     let start = async |token: &str| {
         let file = temp_file(token);
@@ -83,7 +84,8 @@ async fn subscription_resumes_when_token_is_accepted_again() {
         *upstream.lock() = Some(service.address);
         service
     };
-    let (id, mut service) = (StreamId::from_u128(1), start("old").await);
+    let id = StreamId::from_u128(1);
+    let mut service = start("old").await;
     service.ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
     let is_ready = Arc::new(AtomicBool::new(false));
     let (tx, mut rx) = mpsc::unbounded_channel();
@@ -128,7 +130,8 @@ async fn every_method_enforces_its_role() {
         config.allow_reset = true;
     })
     .await;
-    let (main, chroma) = (channel(service.address), channel(service.chroma_address.unwrap()));
+    let main = channel(service.address);
+    let chroma = channel(service.chroma_address.unwrap());
     let reads = ["Get", "Inspect", "List", "Locate", "Pull", "Read", "Scout", "Subscribe", "Verify", "Watch"];
     let writes = ["Attribute", "Cursor", "Fork", "Name", "Push", "Submit"];
     for path in methods() {
@@ -188,7 +191,9 @@ async fn reserved_cursors_and_attributes_require_admin_rights() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sighup_reloads_tokens_and_ends_revoked_streams() {
-    let (log, tokens, stderr) = (TestLog::new(), temp_file("write old-secret"), temp_file(""));
+    let log = TestLog::new();
+    let tokens = temp_file("write old-secret");
+    let stderr = temp_file("");
     let (daemon, address) = Daemon::spawn(
         Daemon::command(&log).env("STRATALOG_TOKEN_FILE", tokens.path()).stderr(stderr.reopen().unwrap()),
     );

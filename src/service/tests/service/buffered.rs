@@ -11,7 +11,8 @@ use crate::support::*;
 
 /// Pushes three records, calls `read` and cuts the power. Returns the next log offset after the restart.
 async fn next_offset_after(read: impl AsyncFnOnce(&mut TestServer, &str)) -> u64 {
-    let (storage, id) = (SimulatedStorage::new(1), new_id());
+    let storage = SimulatedStorage::new(1);
+    let id = new_id();
     let options = IngestOptions::new().log(testkit::quiet_options().durability(Durability::Buffered(None)));
     let ingest = options.open_storage(Arc::new(storage.clone())).unwrap();
     let mut service = TestServer::with_ingest(ingest, |_| {}).await;

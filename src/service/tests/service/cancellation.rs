@@ -53,7 +53,8 @@ async fn abandon_writes(
         .push_logs(PushLogsRequest { records: batch_with_id("before"), ..push_request(id) })
         .await
         .unwrap();
-    let (stub, address) = (service.ingest_client().await, service.address);
+    let stub = service.ingest_client().await;
+    let address = service.address;
     let remote = spawn_blocking(move || connect_with_deadline(address, DEADLINE)).await.unwrap();
     start_outage(service).await;
 
@@ -76,15 +77,15 @@ async fn abandon_writes(
         operations: batch_with_id(&padded(name)),
         ..Default::default()
     };
-    let (mut client, request) = (stub.clone(), submit("expired"));
+    let mut client = stub.clone();
+    let request = submit("expired");
     calls.spawn(async move { client.submit(with_deadline(request)).await.is_err() });
-    let (mut client, request) = (stub.clone(), submit("cancelled"));
+    let mut client = stub.clone();
+    let request = submit("cancelled");
     calls.spawn(async move { timeout(DEADLINE, client.submit(request)).await.is_err() });
-    let (client, collection, operation) = (
-        remote.clone(),
-        id.parse::<stratalog::StreamId>().unwrap(),
-        ingest::OperationRecord::delete(padded("client")),
-    );
+    let client = remote.clone();
+    let collection = id.parse::<stratalog::StreamId>().unwrap();
+    let operation = ingest::OperationRecord::delete(padded("client"));
     calls.spawn_blocking(move || client.submit_embedding(collection, &operation).is_err());
     // Dropping this runtime closes the connection in the middle of the stream.
     let requests = [submit("stream 1"), submit("stream 2")];
@@ -125,7 +126,8 @@ fn writes_cancelled_during_disk_stall_are_dropped() {
         let gate = wrapped::Gate::default();
         let options = IngestOptions::new().log(Options::new().queue_bytes(4096));
         let log = options.open_storage(gate.before("write", &MemoryStorage::with_system_clock())).unwrap();
-        let (mut service, id) = (TestServer::with_ingest(log.clone(), enable_status).await, new_id());
+        let mut service = TestServer::with_ingest(log.clone(), enable_status).await;
+        let id = new_id();
         let stall = async |_: &TestServer| {
             gate.close();
             for name in ["in flight", "queued"] {
@@ -169,10 +171,13 @@ fn writes_cancelled_during_postgres_outage_are_dropped() {
         .connect(&url)
         .unwrap();
     run_on_one_thread(async {
-        let (mut service, id, fork) = (TestServer::with_ingest(log, enable_status).await, new_id(), new_id());
+        let mut service = TestServer::with_ingest(log, enable_status).await;
+        let id = new_id();
+        let fork = new_id();
         let stop = async |service: &TestServer| {
             set_down.send_replace(true);
-            let (mut pusher, mut compactor) = (service.client.clone(), service.client.clone());
+            let mut pusher = service.client.clone();
+            let mut compactor = service.client.clone();
             let mut deleter = service.ingest_client().await;
             let mut forker = deleter.clone();
             let mut delete = with_deadline(v1::DeleteRequest { collection: id.clone() });
@@ -209,12 +214,16 @@ testkit::sampled_tests!(large_push_is_not_starved, sample = 1_000, exhaustive = 
 
 #[tokio::main]
 async fn large_push_is_not_starved(size: u64) {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     // Pushes that wait too long for the first one to fence the collection are told to try again.
     service.push(&id, 1).await.unwrap();
-    let (stop, mut writers) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut writers = JoinSet::new();
     for writer in 0..32 {
-        let (mut client, id, stop) = (service.client.clone(), id.clone(), Arc::clone(&stop));
+        let mut client = service.client.clone();
+        let id = id.clone();
+        let stop = Arc::clone(&stop);
         writers.spawn(async move {
             let mut count = 0;
             while !stop.load(Ordering::Relaxed) {

@@ -95,7 +95,8 @@ impl SysDb for Chroma {
         &self,
         request: Request<GetCollectionsRequest>,
     ) -> Result<Response<GetCollectionsResponse>, Status> {
-        let (request, fault) = (request.into_inner(), self.fault.lock().clone());
+        let request = request.into_inner();
+        let fault = self.fault.lock().clone();
         let ids = request.ids_filter.unwrap().ids;
         assert!(!ids.is_empty());
         let find = |id: String| {
@@ -130,7 +131,8 @@ impl SysDb for Chroma {
         &self,
         request: Request<FlushCollectionCompactionRequest>,
     ) -> Result<Response<FlushCollectionCompactionResponse>, Status> {
-        let (request, fault) = (request.into_inner(), self.fault.lock().clone());
+        let request = request.into_inner();
+        let fault = self.fault.lock().clone();
         if let Fault::Slow(delay) = fault {
             tokio::time::sleep(delay).await;
         }
@@ -232,7 +234,8 @@ impl Chroma {
     }
 
     pub(crate) async fn begin_job(&self, mut log: Client, id: &str) -> Result<Job, Status> {
-        let (mut stored, database_name) = (self.get(id), "default".to_owned());
+        let mut stored = self.get(id);
+        let database_name = "default".to_owned();
         let scout = ScoutLogsRequest { collection_id: id.into(), database_name: database_name.clone() };
         let end = log.scout_logs(scout).await?.into_inner().first_uninserted_record_offset;
         let request = PullLogsRequest {

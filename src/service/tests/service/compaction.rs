@@ -19,7 +19,9 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn collection_is_dirty_from_min_size_until_compacted() {
-    let (mut service, id, small) = (TestServer::start().await, new_id(), new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
+    let small = new_id();
     service.push(&id, 10).await.unwrap();
     service.push(&small, 9).await.unwrap();
     assert_eq!(service.dirty(10).await, [(id.clone(), 1)]);
@@ -42,7 +44,8 @@ async fn interrupted_rollback_keeps_its_records() {
     let options = IngestOptions::new().log(testkit::quiet_options());
     let configure = |config: &mut Config| config.retention.compacted_seconds = 0;
     for failing_call in 1.. {
-        let (memory, id) = (MemoryStorage::with_system_clock(), new_id());
+        let memory = MemoryStorage::with_system_clock();
+        let id = new_id();
         let storage = FaultyStorage::wrap(memory.clone());
         let mut first =
             TestServer::with_ingest(options.open_storage(Arc::new(storage.clone())).unwrap(), |_| ()).await;
@@ -69,7 +72,8 @@ async fn interrupted_rollback_keeps_its_records() {
 async fn interrupted_report_leaves_no_compacted_record_without_a_timer() {
     let options = IngestOptions::new().log(testkit::quiet_options());
     for failing_call in 1.. {
-        let (memory, id) = (MemoryStorage::with_system_clock(), new_id());
+        let memory = MemoryStorage::with_system_clock();
+        let id = new_id();
         let storage = FaultyStorage::wrap(memory.clone());
         let mut first =
             TestServer::with_ingest(options.open_storage(Arc::new(storage.clone())).unwrap(), |_| ()).await;
@@ -91,7 +95,9 @@ async fn interrupted_report_leaves_no_compacted_record_without_a_timer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn step_of_the_clock_purges_nothing() {
-    let (log, id, hour) = (TestLog::new(), new_id(), 3_600_000_000);
+    let log = TestLog::new();
+    let id = new_id();
+    let hour = 3_600_000_000;
     let clock = ClockedStorage::at(1_000_000 * hour);
     let mut service = match log.schema {
         Some(_) => TestServer::with_log(&log, |_| ()).await,
@@ -140,7 +146,8 @@ async fn old_collection_is_dirty_regardless_of_size() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn times_in_the_future_delay_neither_compaction_nor_purges() {
-    let (year_2200_millis, id) = (7_258_118_400_000, new_id());
+    let year_2200_millis = 7_258_118_400_000;
+    let id = new_id();
     let storage = Arc::new(ClockedStorage::at(year_2200_millis * 1_000));
     let mut service =
         TestServer::with_ingest(IngestOptions::new().open_storage(storage).unwrap(), purge_promptly).await;
@@ -156,7 +163,8 @@ async fn times_in_the_future_delay_neither_compaction_nor_purges() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compaction_offset_is_monotonic_and_bounded() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     service.push(&id, 10).await.unwrap();
     for (position, compacted) in [(5, 6), (3, 6), (5, 6), (0, 6), (10, 11)] {
         service.update(&id, position).await.unwrap();
@@ -176,7 +184,8 @@ async fn compaction_offset_is_monotonic_and_bounded() {
 /// When a cluster switches to this service, its compactor reports positions for unknown collections.
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_collection_continues_at_reported_offset() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     for (position, next) in [(100, 101), (150, 151), (50, 151), (150, 151), (5_000, 5_001)] {
         service.update(&id, position).await.unwrap();
         assert_eq!(service.scout(&id).await, (next, next));
@@ -190,7 +199,9 @@ async fn unknown_collection_continues_at_reported_offset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_collection_is_not_dirty_until_written() {
-    let (mut service, id, other) = (TestServer::start().await, new_id(), new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
+    let other = new_id();
     service.push(&id, 5).await.unwrap();
     service.push(&other, 5).await.unwrap();
     service.report_deleted(&[&id]).await;
@@ -203,7 +214,8 @@ async fn deleted_collection_is_not_dirty_until_written() {
 #[tokio::test(flavor = "multi_thread")]
 async fn confirmed_deletion_purges_only_unused_collections() {
     let mut service = TestServer::with_config(|config| config.retention.deleted_seconds = 1).await;
-    let (id, active) = (new_id(), new_id());
+    let id = new_id();
+    let active = new_id();
     for id in [&id, &active] {
         service.push(id, 5).await.unwrap();
     }
@@ -219,7 +231,8 @@ async fn confirmed_deletion_purges_only_unused_collections() {
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_settings_prevent_purging() {
     let mut service = TestServer::with_config(|config| config.retention.deleted_seconds = 0).await;
-    let (deleted, compacted) = (new_id(), new_id());
+    let deleted = new_id();
+    let compacted = new_id();
     for id in [&deleted, &compacted] {
         service.push(id, 10).await.unwrap();
     }
@@ -332,7 +345,8 @@ async fn confirm_deleted(service: &mut TestServer, ids: &[String]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ownership_survives_migration() {
-    let (source, target) = (TestLog::directory_only(), TestLog::new());
+    let source = TestLog::directory_only();
+    let target = TestLog::new();
     let mut service = TestServer::with_log(&source, |_| ()).await;
     let ids = [new_id(), new_id(), testkit::stream(1).to_string(), new_id(), new_id()];
     let [pushed, chroma_fork, submitted, library, library_fork] = &ids;
@@ -369,7 +383,8 @@ async fn ownership_survives_migration() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chroma_owns_its_forks_without_a_push() {
-    let (mut service, ids) = (TestServer::with_config(purge_promptly).await, [new_id(), new_id()]);
+    let mut service = TestServer::with_config(purge_promptly).await;
+    let ids = [new_id(), new_id()];
     write(&service.ingest, &ids[0], None);
     service.fork(&ids[0], &ids[1]).await.unwrap();
     assert_eq!(dirty_ids(&mut service).await, ids);
@@ -380,7 +395,9 @@ async fn chroma_owns_its_forks_without_a_push() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn collections_of_other_writers_are_compacted_once_chroma_uses_them() {
-    let (log, chroma, ids) = (TestLog::new(), Chroma::start(), [(); 4].map(|()| new_id()));
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let ids = [(); 4].map(|()| new_id());
     let [compacted, queried, pushed, unregistered] = &ids;
     let mut service = TestServer::with_log(&log, |config| {
         chroma.configure(config);
@@ -401,7 +418,8 @@ async fn collections_of_other_writers_are_compacted_once_chroma_uses_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn collection_that_chroma_read_before_its_deletion_is_not_offered() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     write(&service.ingest, &id, None);
     service.scout(&id).await;
     service.ingest.collection(parse_id(&id)).remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
@@ -414,7 +432,8 @@ async fn collection_that_chroma_read_before_its_deletion_is_not_offered() {
 /// Each step runs in a new server, which shares only the log with the others, as a replica does.
 #[tokio::test(flavor = "multi_thread")]
 async fn timers_and_deletion_marks_survive_restarts() {
-    let (log, ids) = (TestLog::new(), [(); 5].map(|()| new_id()));
+    let log = TestLog::new();
+    let ids = [(); 5].map(|()| new_id());
     let [compacted, deleted, scouted, read, written] = &ids;
     let mut service = TestServer::with_log(&log, |_| ()).await;
     for id in &ids {
@@ -451,7 +470,8 @@ async fn timers_and_deletion_marks_survive_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_report_starts_its_own_retention_period() {
-    let (log, id) = (TestLog::new(), new_id());
+    let log = TestLog::new();
+    let id = new_id();
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 30).await.unwrap();
     for position in 1..=20 {
@@ -468,12 +488,15 @@ async fn each_report_starts_its_own_retention_period() {
 #[tokio::test(flavor = "multi_thread")]
 async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
     for setting in ["max_log_bytes", "max_collection_bytes"] {
-        let (log, id, other) = (TestLog::new(), new_id(), testkit::stream(1));
+        let log = TestLog::new();
+        let id = new_id();
+        let other = testkit::stream(1);
         let variable = format!("STRATALOG_RETENTION__PAST_CURSORS__{}", setting.to_uppercase());
         let (daemon, address) = Daemon::spawn(Daemon::command(&log).env(variable, "1000"));
         let mut chroma = log_service_client::LogServiceClient::new(channel(address));
         let request = PushLogsRequest { records: (0..50).map(record).collect(), ..push_request(&id) };
-        let (mut pushed, deadline) = (0, Instant::now() + TIMEOUT);
+        let mut pushed = 0;
+        let deadline = Instant::now() + TIMEOUT;
         let result = loop {
             match chroma.push_logs(request.clone()).await {
                 Ok(_) if pushed < 100 || Instant::now() < deadline => pushed += 50,
@@ -509,14 +532,16 @@ async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_service_purges_what_a_restored_system_database_needs() {
-    let (log, id, other) = (TestLog::new(), new_id(), testkit::stream(1));
+    let log = TestLog::new();
+    let id = new_id();
+    let other = testkit::stream(1);
     let mut command = Daemon::command(&log);
     for policy in ["UP_TO_CURSORS", "PAST_CURSORS"] {
         command.env(format!("STRATALOG_RETENTION__{policy}__MAX_AGE_SECONDS"), "1");
     }
     let (daemon, address) = Daemon::spawn(&mut command);
-    let (mut chroma, client) =
-        (log_service_client::LogServiceClient::new(channel(address)), connect(address));
+    let mut chroma = log_service_client::LogServiceClient::new(channel(address));
+    let client = connect(address);
     let request = PushLogsRequest { records: (0..50).map(record).collect(), ..push_request(&id) };
     chroma.push_logs(request.clone()).await.unwrap();
     SHARED.advance(&id, 50);
@@ -540,7 +565,8 @@ async fn only_the_service_purges_what_a_restored_system_database_needs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn collection_that_lost_uncompacted_records_rejects_pushes_until_chroma_is_past_them() {
-    let (log, id) = (TestLog::new(), new_id());
+    let log = TestLog::new();
+    let id = new_id();
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 5).await.unwrap();
     service.shutdown().await;
@@ -568,7 +594,8 @@ async fn collection_that_lost_uncompacted_records_rejects_pushes_until_chroma_is
 
 #[tokio::test(flavor = "multi_thread")]
 async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_chroma_is_past_them() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     let stream = parse_id(&id);
     service.push(&id, 5).await.unwrap();
     service.update(&id, 2).await.unwrap();

@@ -76,7 +76,8 @@ impl Backend for Remote {
     }
 
     fn lose(&mut self, write: &mut dyn FnMut(&dyn Backend)) -> bool {
-        let (log, storage) = (TestLog::new(), self.storage.copy().unwrap());
+        let log = TestLog::new();
+        let storage = self.storage.copy().unwrap();
         if is_postgres() {
             self.log.copy_to(&log);
         }

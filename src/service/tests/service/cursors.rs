@@ -102,7 +102,8 @@ fn assert_reset(result: Result<Cursor>) {
 
 /// Starts a service with 100 records, and a client whose next cursor update arrives after its retry.
 async fn start_with_late_update() -> (TestServer, Ingest, Arc<Delay>) {
-    let (service, delay) = (TestServer::start().await, Arc::new(Delay::default()));
+    let service = TestServer::start().await;
+    let delay = Arc::new(Delay::default());
     submit(&service.ingest, 100);
     let address = service.address;
     let client = connect(delaying(move || Some(address), Arc::clone(&delay)).await);
@@ -149,11 +150,14 @@ async fn late_rollback_does_not_undo_an_advance() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removal_with_unknown_outcome_does_not_undo_a_later_advance() {
     let log = TestLog::new();
-    let (ingest, delay) = (log.open(), Arc::new(Delay::default()));
+    let ingest = log.open();
+    let delay = Arc::new(Delay::default());
     let replica = || TestServer::with_ingest(ingest.clone(), |config| config.backend = Some("shared".into()));
-    let (first, second) = (replica().await, replica().await);
+    let first = replica().await;
+    let second = replica().await;
     submit(&ingest, 100);
-    let (addresses, state) = ([first.address, second.address], Arc::clone(&delay));
+    let addresses = [first.address, second.address];
+    let state = Arc::clone(&delay);
     let upstream = move || Some(addresses[usize::from(state.held.lock().is_some())]);
     let client = connect(delaying(upstream, Arc::clone(&delay)).await);
     client.collection(ID).cursor(NAME).advance(seq_id(&ingest, ID, 10)).unwrap();
@@ -184,7 +188,8 @@ async fn first_advance_of_another_handle_does_not_undo_a_rollback() {
 async fn update_without_a_generation_is_refused() {
     let service = TestServer::start().await;
     let mut client = service.ingest_client().await;
-    let (collection, name) = (ID.to_string(), NAME.to_owned());
+    let collection = ID.to_string();
+    let name = NAME.to_owned();
     let request =
         MoveCursorRequest { collection: collection.clone(), name: name.clone(), ..Default::default() };
     assert_rejected(client.advance_cursor(request.clone()).await, Code::InvalidArgument, "GetCursor");

@@ -51,12 +51,15 @@ fn methods(proto: &str) -> impl Iterator<Item = &str> {
 
 /// Runs one sequence, and stops early if the states of the two logs diverge.
 async fn find_differences(seed: u64) -> Vec<String> {
-    let (log, address) = (TestLog::directory_only(), TestLog::new().arguments().remove(1));
+    let log = TestLog::directory_only();
+    let address = TestLog::new().arguments().remove(1);
     let connect = || PostgresOptions::new().allow_single_node(true).connections(4).connect(&address).unwrap();
     let local = log.open();
     let deployments = [Deployment::start(|| local.clone()).await, Deployment::start(connect).await];
 
-    let (mut rng, mut deck, mut differences) = (Rng::with_seed(seed), Vec::new(), Vec::new());
+    let mut rng = Rng::with_seed(seed);
+    let mut deck = Vec::new();
+    let mut differences = Vec::new();
     for step in 0..CALLS_PER_SEQUENCE {
         if deck.is_empty() {
             deck.extend(methods(CHROMA_PROTO).chain(methods(INGEST_PROTO)).chain(FREQUENT.repeat(4)));
@@ -66,9 +69,11 @@ async fn find_differences(seed: u64) -> Vec<String> {
             });
             rng.shuffle(&mut deck);
         }
-        let (method, rng) = (deck.pop().unwrap(), rng.fork());
+        let method = deck.pop().unwrap();
+        let rng = rng.fork();
         let mut calls = deployments.each_ref().map(|deployment| Call::new(deployment, rng.clone(), step));
-        let (expected, actual) = (calls[0].run(method).await, calls[1].run(method).await);
+        let expected = calls[0].run(method).await;
+        let actual = calls[1].run(method).await;
         let call = format!("SEED={seed}, step {step}: {method} {}", calls[1].request);
         println!("{call} -> {expected:?}");
         if expected != actual {
@@ -95,7 +100,9 @@ struct Deployment {
 
 impl Deployment {
     async fn start(open: impl Fn() -> Ingest) -> Deployment {
-        let (observer, sysdb, mut replicas) = (open(), Chroma::start_permissive(), Vec::new());
+        let observer = open();
+        let sysdb = Chroma::start_permissive();
+        let mut replicas = Vec::new();
         let configure = |config: &mut Config| {
             config.backend = observer.log().is_none().then(|| "shared".into());
             sysdb.configure(config);
@@ -146,12 +153,16 @@ macro_rules! reply {
 
 impl<'a> Call<'a> {
     fn new(deployment: &'a Deployment, mut rng: Rng, step: usize) -> Self {
-        let (replicas, index) = (&deployment.replicas, rng.usize(..2));
+        let replicas = &deployment.replicas;
+        let index = rng.usize(..2);
         let [(server, ingest), (peer, _)] = [index, index + 1].map(|index| &replicas[index % replicas.len()]);
         // The set of collections shifts over time, so that there are always unused ones to fork into.
         let [name, target] = [3, 5].map(|count| format!("collection {}", step / 30 + rng.usize(..count)));
-        let (id, target) = (StreamId::named(&name), StreamId::named(&target));
-        let (chroma, ingest, observer) = (server.client.clone(), ingest.clone(), &deployment.observer);
+        let id = StreamId::named(&name);
+        let target = StreamId::named(&target);
+        let chroma = server.client.clone();
+        let ingest = ingest.clone();
+        let observer = &deployment.observer;
         Call {
             rng,
             chroma,
@@ -269,7 +280,8 @@ impl<'a> Call<'a> {
             sequence: self.rng.u64(1..=base + 2),
             input_position: self.step as u64,
         };
-        let (producer, operations) = (self.rng.bool().then_some(producer), self.records());
+        let producer = self.rng.bool().then_some(producer);
+        let operations = self.records();
         v1::SubmitRequest {
             collection: self.id.to_string(),
             operations,
@@ -285,13 +297,15 @@ impl<'a> Call<'a> {
             1 => Some(v1::read_request::Start::AfterSeqId(self.seq_id())),
             _ => None,
         };
-        let (max_records, max_bytes, operations) =
-            (self.rng.u32(..6), 30 * self.rng.u64(..6), self.rng.bool());
+        let max_records = self.rng.u32(..6);
+        let max_bytes = 30 * self.rng.u64(..6);
+        let operations = self.rng.bool();
         v1::ReadRequest { collection: self.id.to_string(), start, max_records, max_bytes, operations }
     }
 
     fn cursor_request(&mut self) -> v1::MoveCursorRequest {
-        let (name, seq_id) = (self.cursor(), self.seq_id());
+        let name = self.cursor();
+        let seq_id = self.seq_id();
         let generation = self.generation(&name);
         v1::MoveCursorRequest { collection: self.id.to_string(), name, seq_id, generation }
     }
@@ -306,14 +320,17 @@ impl<'a> Call<'a> {
 
     async fn call_chroma(&mut self, method: &str) -> Result<String, Status> {
         use chroma::*;
-        let (collection_id, offset, count) = (self.id.to_string(), self.offset() as i64, self.rng.u64(..5));
+        let collection_id = self.id.to_string();
+        let offset = self.offset() as i64;
+        let count = self.rng.u64(..5);
         // Legacy clients send no database name.
         let database_name = if self.rng.u8(..3) == 0 { "" } else { "default" }.to_owned();
         Ok(match method {
             "PushLogs" => {
                 let condition =
                     PushLogsCondition { observed_log_offset: offset + 1, read_ids: vec![record(0).id] };
-                let (condition, records) = ((count == 0).then_some(condition), self.records());
+                let condition = (count == 0).then_some(condition);
+                let records = self.records();
                 let request =
                     PushLogsRequest { collection_id, records, cmek: None, condition, database_name };
                 reply!(self.chroma.push_logs(request))
@@ -398,7 +415,8 @@ impl<'a> Call<'a> {
 
     async fn call_ingest(&mut self, method: &str) -> Result<String, Status> {
         use v1::*;
-        let (collection, count) = (self.id.to_string(), self.rng.u64(..5));
+        let collection = self.id.to_string();
+        let count = self.rng.u64(..5);
         let one_or_all = if self.rng.bool() { collection.clone() } else { String::new() };
         Ok(match method {
             "Submit" => reply!(self.ingest.submit(self.submit_request())),
@@ -480,7 +498,8 @@ impl<'a> Call<'a> {
                 describe(reply)
             }
             "SetAttribute" => {
-                let (key, value) = (self.cursor(), (count > 0).then(|| vec![1; count as usize - 1].into()));
+                let key = self.cursor();
+                let value = (count > 0).then(|| vec![1; count as usize - 1].into());
                 reply!(self.ingest.set_attribute(SetAttributeRequest { collection, key, value }))
             }
             "ListBacklogs" => {
@@ -497,7 +516,8 @@ impl<'a> Call<'a> {
             }
             "Compact" => describe(send!(self.ingest.compact(CompactRequest::default())).corrupt_segments),
             "Fork" => {
-                let (target, from_log_offset) = (self.target.to_string(), self.offset());
+                let target = self.target.to_string();
+                let from_log_offset = self.offset();
                 reply!(self.ingest.fork(ForkRequest { source: collection, target, from_log_offset }))
             }
             "Continue" => {

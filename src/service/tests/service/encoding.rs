@@ -15,10 +15,12 @@ fn values() -> Vec<MetadataValue> {
     use MetadataValue::*;
     let texts = || vec![String::new(), "é".repeat(100), "a".to_owned()];
     let sparse = |len, tokens| {
-        let (indices, values) = ([0, 300, u32::MAX], [0.0, -1.5, f32::MAX]);
+        let indices = [0, 300, u32::MAX];
+        let values = [0.0, -1.5, f32::MAX];
         stratalog::ingest::SparseVector::from_parts(indices[..len].to_vec(), values[..len].to_vec(), tokens)
     };
-    let (ints, floats) = ([0, 1, 128, -1, i64::MIN, i64::MAX], [0.0, -0.0, 0.1, f64::INFINITY]);
+    let ints = [0, 1, 128, -1, i64::MIN, i64::MAX];
+    let floats = [0.0, -0.0, 0.1, f64::INFINITY];
     let mut values = vec![Null, Bool(false), Bool(true), BoolList(vec![false, true]), StrList(texts())];
     values.extend([IntList(ints.to_vec()), FloatList(floats.to_vec())]);
     values.extend([BoolList(vec![]), IntList(vec![]), FloatList(vec![]), StrList(vec![])]);
@@ -113,12 +115,15 @@ fn assert_encodes<T: Message + Default + PartialEq + std::fmt::Debug>(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn direct_encoding_equals_prost() {
-    let (mut service, id, records) = (TestServer::start().await, StreamId::from_u128(1), records());
+    let mut service = TestServer::start().await;
+    let id = StreamId::from_u128(1);
+    let records = records();
     service.ingest.submit_embeddings(id, &records).unwrap();
     let entries = service.ingest.collection(id).read_page(LogOffset(1), records.len(), u64::MAX).unwrap();
     let mut pulled = Vec::new();
     for (entry, record) in entries.iter().zip(records.clone()) {
-        let (log_offset, message) = (entry.log_offset.0, Some(to_message(record)));
+        let log_offset = entry.log_offset.0;
+        let message = Some(to_message(record));
         let record = chroma::LogRecord { log_offset: log_offset as i64, record: message.clone() };
         assert_encodes(
             ResponseFormat::PullLogs,
@@ -127,7 +132,8 @@ async fn direct_encoding_equals_prost() {
         );
         pulled.push(record);
 
-        let (seq_id, unix_micros) = (entry.seq_id.0, entry.unix_micros);
+        let seq_id = entry.seq_id.0;
+        let unix_micros = entry.unix_micros;
         let position = v1::Record { seq_id, log_offset, unix_micros, ..Default::default() };
         let stored = v1::Record { record: entry.record.payload().clone(), ..position.clone() };
         assert_encodes(ResponseFormat::ReadStored, entry, &v1::ReadResponse { records: vec![stored] });

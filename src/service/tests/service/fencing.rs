@@ -69,7 +69,8 @@ impl Deployment {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_write_does_not_follow_a_later_one() {
-    let (old, new): (Write, Write) = (|log, id| upsert(log, id, "old"), |log, id| upsert(log, id, "new"));
+    let old: Write = |log, id| upsert(log, id, "old");
+    let new: Write = |log, id| upsert(log, id, "new");
     let cases: [(Write, Write, &[&str]); 6] = [
         (old, new, &["first", "new"]),
         (old, |log, id| log.delete_log(id), &[]),
@@ -88,10 +89,12 @@ async fn cancelled_write_does_not_follow_a_later_one() {
     let client = connect(deployment.proxy.address);
     for (index, (abandoned, later, expected)) in cases.into_iter().enumerate() {
         for has_new_handle in [false, true] {
-            let (id, token) = (StreamId::named(&new_id()), Cancellation::default());
+            let id = StreamId::named(&new_id());
+            let token = Cancellation::default();
             upsert(&client, id, "first").unwrap();
             let held = deployment.proxy.hold(id.to_string());
-            let (caller, scope) = (client.clone(), token.clone());
+            let caller = client.clone();
+            let scope = token.clone();
             let call = thread::spawn(move || scope.scope(|| abandoned(&caller, id)));
             let held = held.await.unwrap();
             token.cancel();
@@ -117,10 +120,8 @@ async fn timed_out_write_does_not_follow_a_later_one() {
     let deployment = Deployment::start().await;
     let writes: [Write; 2] = [|log, id| upsert(log, id, "old"), |log, id| log.delete_log(id)];
     for abandoned in writes {
-        let (id, client) = (
-            StreamId::named(&new_id()),
-            connect_with_deadline(deployment.proxy.address, Duration::from_secs(1)),
-        );
+        let id = StreamId::named(&new_id());
+        let client = connect_with_deadline(deployment.proxy.address, Duration::from_secs(1));
         let held = deployment.proxy.hold(id.to_string());
         // On a slow machine, the write can time out before it is sent.
         wait_until("the write is sent", || {
@@ -138,7 +139,8 @@ async fn timed_out_write_does_not_follow_a_later_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_submit_precedes_later_writes_of_other_handles() {
     let deployment = Deployment::start().await;
-    let (id, client) = (StreamId::named("notes"), connect(deployment.proxy.address));
+    let id = StreamId::named("notes");
+    let client = connect(deployment.proxy.address);
     let other = connect(deployment.replicas.last().unwrap().address);
     let held = deployment.proxy.hold(id.to_string());
     drop(client.collection(id).submit(&[OperationRecord::delete("old")]).unwrap());
@@ -158,8 +160,10 @@ async fn dropped_submit_precedes_later_writes_of_other_handles() {
 #[tokio::test(flavor = "multi_thread")]
 async fn first_attempt_does_not_follow_its_retry() {
     let deployment = Deployment::start().await;
-    let (id, client) = (StreamId::named("notes"), connect(deployment.proxy.address));
-    let (held, caller) = (deployment.proxy.hold(id.to_string()), client.clone());
+    let id = StreamId::named("notes");
+    let client = connect(deployment.proxy.address);
+    let held = deployment.proxy.hold(id.to_string());
+    let caller = client.clone();
     let call = thread::spawn(move || caller.purge_log(id));
     let held = held.await.unwrap();
     deployment.fail_over(&held);
@@ -184,7 +188,8 @@ async fn overtaken_write_is_resent_if_it_is_still_wanted() {
         [(|log, id| upsert(log, id, "slow"), &["fast", "slow"]), (|log, id| log.delete_log(id), &[])];
     for (slow, expected) in cases {
         let id = StreamId::named(&new_id());
-        let (held, caller) = (deployment.proxy.hold(id.to_string()), client.clone());
+        let held = deployment.proxy.hold(id.to_string());
+        let caller = client.clone();
         let call = thread::spawn(move || slow(&caller, id));
         let held = held.await.unwrap();
         client.admin().fence();
@@ -203,7 +208,8 @@ async fn new_epochs_do_not_disturb_concurrent_writes() {
     let clients = [0, deployment.replicas.len() - 1].map(|index| connect(deployment.replicas[index].address));
     let expected: Vec<_> = (0..200).map(|n| n.to_string()).collect();
     let write = |client: &Ingest| {
-        let (id, scratch) = (StreamId::named(&new_id()), StreamId::named(&new_id()));
+        let id = StreamId::named(&new_id());
+        let scratch = StreamId::named(&new_id());
         let mut pending = Vec::new();
         for (n, record) in expected.iter().enumerate() {
             pending.push(client.collection(id).submit(&[OperationRecord::delete(record)]).unwrap());
@@ -224,7 +230,8 @@ async fn new_epochs_do_not_disturb_concurrent_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn earlier_epoch_is_rejected_across_a_restart() {
-    let (log, id) = (TestLog::new(), new_id());
+    let log = TestLog::new();
+    let id = new_id();
     let instance = async |service: &TestServer| {
         service.ingest_client().await.get_status(GetStatusRequest {}).await.unwrap().into_inner().instance
     };
@@ -260,7 +267,8 @@ async fn earlier_epoch_is_rejected_across_a_restart() {
 async fn close_reports_a_failure_that_nobody_has_received() {
     let log = TestLog::new();
     let service = TestServer::with_log(&log, |_| ()).await;
-    let (id, records) = (StreamId::named("notes"), [OperationRecord::delete("a")]);
+    let id = StreamId::named("notes");
+    let records = [OperationRecord::delete("a")];
     let conflicting = conditional(Condition::NextOffset(LogOffset(1_000)));
     for is_received in [true, false] {
         for ingest in is_postgres().then(|| log.open()).into_iter().chain([connect(service.address)]) {

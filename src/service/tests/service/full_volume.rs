@@ -48,10 +48,12 @@ fn wait_for_readiness(service: &TestServer, is_ready: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pushes_are_rejected_until_chroma_has_compacted() {
-    let (disk, id) = (volume(), new_id());
+    let disk = volume();
+    let id = new_id();
     let mut request = PushLogsRequest { records: vec![record(1)], ..push_request(&id) };
     request.records[0].id = "x".repeat(20_000);
-    let (mut first, mut pushed) = (serve(&disk).await, 0);
+    let mut first = serve(&disk).await;
+    let mut pushed = 0;
     let result = loop {
         match first.client.push_logs(request.clone()).await {
             Ok(_) => pushed += 1,
@@ -79,7 +81,8 @@ async fn pushes_are_rejected_until_chroma_has_compacted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn compacted_records_give_way_before_pushes_are_rejected() {
     let ingest = IngestOptions::new().open_storage(Arc::new(volume())).unwrap();
-    let (mut service, ids) = (TestServer::with_ingest(ingest, |_| ()).await, [new_id(), new_id()]);
+    let mut service = TestServer::with_ingest(ingest, |_| ()).await;
+    let ids = [new_id(), new_id()];
     let uncompacted = new_id();
     service.push(&uncompacted, 3).await.unwrap();
     for offset in 1..=150 {
@@ -106,7 +109,8 @@ fn fail_inserts(schema: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compacted_records_give_way_when_the_database_is_full() {
-    let (log, id) = (TestLog::new(), new_id());
+    let log = TestLog::new();
+    let id = new_id();
     let Some(schema) = &log.schema else { return };
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 10).await.unwrap();
@@ -139,7 +143,8 @@ async fn pipelined_batches_are_known_to_be_unwritten_when_the_database_is_full()
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_batch_does_not_fail_the_shutdown() {
     let service = serve(&volume()).await;
-    let (log, batch) = (service.ingest.log().unwrap(), stratalog::Batch::one(&[0; 20_000]));
+    let log = service.ingest.log().unwrap();
+    let batch = stratalog::Batch::one(&[0; 20_000]);
     while !matches!(log.sync(), Err(stratalog::Error::SubmitFailed { .. })) {
         drop(log.stream(StreamId::from_u128(1)).submit(&batch).unwrap());
         testkit::wait_until("the batch has left the queue", || log.stats().queued_bytes == 0);
@@ -150,7 +155,8 @@ async fn abandoned_batch_does_not_fail_the_shutdown() {
 #[test]
 fn new_client_can_free_space() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (disk, id) = (volume(), StreamId::from_u128(1));
+    let disk = volume();
+    let id = StreamId::from_u128(1);
     let record = OperationRecord::delete("x".repeat(20_000));
     let first = runtime.block_on(serve(&disk));
     let mut last = SeqId(0);

@@ -112,7 +112,8 @@ testkit::sampled_tests!(malformed_messages_are_harmless, sample = 400, exhaustiv
 async fn malformed_messages_are_harmless(count: usize) {
     let mut service = TestServer::start().await;
     let channel = channel(service.address);
-    let (methods, mut rng) = (methods(), fastrand::Rng::with_seed(0x5eed));
+    let methods = methods();
+    let mut rng = fastrand::Rng::with_seed(0x5eed);
     assert!(methods.len() > 30, "{methods:?}");
     for n in 0..count {
         let path = &methods[n % methods.len()];
@@ -188,7 +189,8 @@ fn assert_handled<T: Debug>(result: Result<T, Status>) {
 async fn extreme_values_in_stratalog_requests_are_harmless() {
     let mut service = TestServer::start().await;
     let mut client = service.ingest_client().await;
-    let (populated, empty) = (new_id(), new_id());
+    let populated = new_id();
+    let empty = new_id();
     service.push(&populated, 3).await.unwrap();
     for (n, id) in EXTREMES.into_iter().flat_map(|n| [(n, &populated), (n, &empty)]) {
         let submit =
@@ -201,7 +203,8 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
         let producer = Some(v1::Producer { id: vec![7; 16].into(), sequence: n, input_position: n });
         assert_handled(client.submit(v1::SubmitRequest { producer, ..submit(new_id()) }).await);
         for start in [None, Some(Start::FromLogOffset(n)), Some(Start::AfterSeqId(n))] {
-            let (collection, max_records) = (id.clone(), u32::MAX);
+            let collection = id.clone();
+            let max_records = u32::MAX;
             let request = v1::ReadRequest { collection, start, max_records, max_bytes: n, operations: true };
             assert_handled(client.read(request).await);
         }
@@ -227,7 +230,9 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
 #[tokio::test(flavor = "multi_thread")]
 async fn extreme_values_in_chroma_requests_are_harmless() {
     let mut service = TestServer::start().await;
-    let (mut client, populated, empty) = (service.client.clone(), new_id(), new_id());
+    let mut client = service.client.clone();
+    let populated = new_id();
+    let empty = new_id();
     service.push(&populated, 3).await.unwrap();
     for (n, id) in EXTREMES.into_iter().flat_map(|n| [(n, &populated), (n, &empty)]) {
         let signed = n as i64;

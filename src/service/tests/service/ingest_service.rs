@@ -35,7 +35,8 @@ async fn take(responses: &mut Streaming<ReadResponse>, count: usize) -> Vec<u64>
 #[tokio::test(flavor = "multi_thread")]
 async fn subscribe_streams_stored_then_live_records() {
     let service = TestServer::start().await;
-    let (mut client, id) = (service.ingest_client().await, new_id());
+    let mut client = service.ingest_client().await;
+    let id = new_id();
     client.submit(submit_request(&id, 0..10)).await.unwrap();
     let mut responses = client.subscribe(read_request(&id, 3, false)).await.unwrap().into_inner();
     assert_eq!(take(&mut responses, 8).await, (3..=10).collect::<Vec<_>>());
@@ -49,7 +50,8 @@ async fn subscribe_streams_stored_then_live_records() {
 #[tokio::test(flavor = "multi_thread")]
 async fn protobuf_records_round_trip() {
     let service = TestServer::start().await;
-    let (mut client, id) = (service.ingest_client().await, new_id());
+    let mut client = service.ingest_client().await;
+    let id = new_id();
     client.submit(submit_request(&id, 0..3)).await.unwrap();
     let entries = client.read(read_request(&id, 1, true)).await.unwrap().into_inner().records;
     let operations: Vec<_> = entries.into_iter().map(|entry| entry.operation.unwrap()).collect();
@@ -65,7 +67,8 @@ testkit::sampled_tests!(stalled_subscribers_do_not_block_others, sample = 50, ex
 #[tokio::main]
 async fn stalled_subscribers_do_not_block_others(batch_size: u64) {
     let service = TestServer::start().await;
-    let (mut client, id) = (service.ingest_client().await, new_id());
+    let mut client = service.ingest_client().await;
+    let id = new_id();
     // The padding brings the total to at least 6 MB, which exceeds the flow control window.
     let mut request = submit_request(&id, 0..batch_size);
     request.operations.iter_mut().for_each(|record| record.id = "x".repeat(300_000 / batch_size as usize));
@@ -91,7 +94,8 @@ async fn stalled_subscribers_do_not_block_others(batch_size: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn reset_is_disabled_by_default() {
     let service = TestServer::start().await;
-    let (mut client, id) = (service.ingest_client().await, new_id());
+    let mut client = service.ingest_client().await;
+    let id = new_id();
     client.submit(submit_request(&id, 0..3)).await.unwrap();
     assert_rejected(client.reset(ResetRequest {}).await, Code::PermissionDenied, "allow_reset");
     assert_eq!(client.read(read_request(&id, 1, true)).await.unwrap().into_inner().records.len(), 3);
@@ -119,9 +123,12 @@ async fn reset_cancels_only_callers_subscriptions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_is_downloaded_only_into_a_new_directory() {
-    let (log, backups) = (TestLog::directory_only(), tempfile::tempdir().unwrap());
+    let log = TestLog::directory_only();
+    let backups = tempfile::tempdir().unwrap();
     let service = TestServer::with_log(&log, |_| ()).await;
-    let (mut client, id, target) = (service.ingest_client().await, new_id(), backups.path().join("copy"));
+    let mut client = service.ingest_client().await;
+    let id = new_id();
+    let target = backups.path().join("copy");
     let remote = connect(service.address);
     client.submit(submit_request(&id, 0..3_000)).await.unwrap();
     remote.snapshot(&target).unwrap();
@@ -174,7 +181,8 @@ async fn snapshot_interrupted_by_shutdown_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn blocking_wait_ignores_cooperative_budget() {
     let service = TestServer::start().await;
-    let (client, id) = (connect(service.address), StreamId::from_u128(1));
+    let client = connect(service.address);
+    let id = StreamId::from_u128(1);
     let submit = |_| client.collection(id).submit(&[OperationRecord::delete("a")]).unwrap();
     let pending: Vec<_> = (0..200).map(submit).collect();
     let runtime = tokio::runtime::Handle::current();
@@ -186,7 +194,8 @@ async fn blocking_wait_ignores_cooperative_budget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_removes_only_abandoned_downloads() {
-    let (log, parent) = (TestLog::directory_only(), tempfile::tempdir().unwrap());
+    let log = TestLog::directory_only();
+    let parent = tempfile::tempdir().unwrap();
     let service = TestServer::with_log(&log, |_| ()).await;
     service.ingest_client().await.submit(submit_request(&new_id(), 0..10)).await.unwrap();
     let paths = [
@@ -210,8 +219,8 @@ async fn snapshot_removes_only_abandoned_downloads() {
 fn compaction_reports_the_space_that_it_freed() {
     let log = TestLog::directory_only();
     let (_daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
-    let (client, records) =
-        (connect(address), vec![stratalog::ingest::OperationRecord::delete("x".repeat(20_000)); 10]);
+    let client = connect(address);
+    let records = vec![stratalog::ingest::OperationRecord::delete("x".repeat(20_000)); 10];
     for n in 0..40 {
         client.collection(testkit::stream(1 + n % 4)).append(&records).unwrap();
     }

@@ -13,7 +13,8 @@ fn now() -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn immediate_retry_is_deduplicated() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     let push = |numbers: std::ops::Range<u64>| PushLogsRequest {
         collection_id: id.clone(),
         records: numbers.map(record).collect(),
@@ -26,7 +27,8 @@ async fn immediate_retry_is_deduplicated() {
     }
     assert_eq!(service.scout(&id).await.0, 8);
     // The retry races with the original request.
-    let (mut original, mut retry) = (service.client.clone(), service.client.clone());
+    let mut original = service.client.clone();
+    let mut retry = service.client.clone();
     let (original, retry) = tokio::join!(original.push_logs(push(10..14)), retry.push_logs(push(10..14)));
     assert_eq!(original.unwrap().into_inner(), retry.unwrap().into_inner());
     assert_eq!(service.scout(&id).await.0, 12);
@@ -35,7 +37,8 @@ async fn immediate_retry_is_deduplicated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn push_with_duplicate_ids_is_not_deduplicated() {
-    let (mut service, collection_id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let collection_id = new_id();
     for first in [1, 3, 5] {
         let records = vec![record(1), record(1)];
         let request = PushLogsRequest { collection_id: collection_id.clone(), records, ..Default::default() };
@@ -75,8 +78,8 @@ async fn pull_is_truncated_only_at_end_of_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pull_returns_available_records_before_timestamp() {
-    let (mut service, id) =
-        (TestServer::with_config(|config| config.retention.compacted_seconds = 0).await, new_id());
+    let mut service = TestServer::with_config(|config| config.retention.compacted_seconds = 0).await;
+    let id = new_id();
     let pull = |start, end_timestamp| PullLogsRequest {
         collection_id: id.clone(),
         start_from_offset: start,

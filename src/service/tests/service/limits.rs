@@ -180,7 +180,9 @@ testkit::sampled_tests!(abusive_clients_stay_within_budget, sample = 4, exhausti
 #[cfg(target_os = "linux")]
 #[tokio::main]
 async fn abusive_clients_stay_within_budget(divisor: usize) {
-    let (log, tokens, unit) = (TestLog::new(), temp_file(TOKEN), MIB / divisor);
+    let log = TestLog::new();
+    let tokens = temp_file(TOKEN);
+    let unit = MIB / divisor;
     let (daemon, address) = Daemon::spawn(
         Daemon::command(&log)
             .env("STRATALOG_TOKEN_FILE", tokens.path())
@@ -188,9 +190,11 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
             .env("STRATALOG_LIMITS__MAX_MESSAGE_BYTES", (40 * unit).to_string())
             .stderr(Stdio::null()),
     );
-    let (status_file, watched_log) = (format!("/proc/{}/status", daemon.0.id()), log.clone());
+    let status_file = format!("/proc/{}/status", daemon.0.id());
+    let watched_log = log.clone();
     let monitor = std::thread::spawn(move || {
-        let (mut memory, mut snapshots) = (0, 0);
+        let mut memory = 0;
+        let mut snapshots = 0;
         while let Ok(status) = std::fs::read_to_string(&status_file)
             && let Some((_, rest)) = status.split_once("RssAnon:")
         {
@@ -235,7 +239,8 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
     let mut producers = JoinSet::new();
     for _ in 0..5 {
         producers.spawn_blocking(move || {
-            let (client, id) = (connect(), stratalog::StreamId::named(&new_id()));
+            let client = connect();
+            let id = stratalog::StreamId::named(&new_id());
             let submit = |_| client.collection(id).submit(&[document(1)]).unwrap();
             for (pending, offset) in
                 (0..2_000 / divisor / divisor).map(submit).collect::<Vec<_>>().into_iter().zip(1..)
@@ -245,7 +250,8 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
         });
     }
     let ordinary_client = move || {
-        let (client, id) = (connect(), stratalog::StreamId::named(&new_id()));
+        let client = connect();
+        let id = stratalog::StreamId::named(&new_id());
         for batch in 0..10 {
             client.submit_embeddings(id, &vec![document(2_048); 100]).unwrap();
             // Under memory pressure, a read may return fewer records than requested.
@@ -340,7 +346,8 @@ async fn pulls_wait_in_order_without_delaying_other_calls() {
         end_timestamp: i64::MAX,
         database_name: String::new(),
     };
-    let (pull, mut queue) = (Bytes::from(request.encode_to_vec()), Vec::new());
+    let pull = Bytes::from(request.encode_to_vec());
+    let mut queue = Vec::new();
     for _ in 0..5 {
         let mut client = RawClient::connect(service.address).await;
         queue.push((client.start(PULL, pull.clone(), pull.len()).await, client));
@@ -401,10 +408,12 @@ async fn waiting_for_memory_is_not_a_stall() {
     let log = IngestOptions::new().open_storage(gate.before("write", &MemoryStorage::with_system_clock()));
     let service = TestServer::with_ingest(log.unwrap(), small_budget(500)).await;
     gate.close();
-    let (mut client, blocked) = (service.client.clone(), gate.clone());
+    let mut client = service.client.clone();
+    let blocked = gate.clone();
     let first = tokio::spawn(async move { client.push_logs(push_of(2 * MIB)).await });
     spawn_blocking(move || blocked.wait_until_blocked()).await.unwrap();
-    let (mut client, push) = (RawClient::connect(service.address).await, push_of(2 * MIB).encode_to_vec());
+    let mut client = RawClient::connect(service.address).await;
+    let push = push_of(2 * MIB).encode_to_vec();
     let second = client.start(PUSH, push.clone().into(), push.len()).await;
     advance_clock(Duration::from_secs(501)).await;
     client.call(HEALTH, Bytes::new()).await.unwrap();
@@ -420,7 +429,8 @@ async fn idle_upload_gives_way_to_waiting_ones() {
     let service = TestServer::with_config(small_budget(3_000)).await;
     let mut idle = RawClient::connect(service.address).await;
     let unfinished = idle.start(PUSH, Bytes::new(), 3 * MIB).await;
-    let (mut client, push) = (RawClient::connect(service.address).await, push_of(2 * MIB).encode_to_vec());
+    let mut client = RawClient::connect(service.address).await;
+    let push = push_of(2 * MIB).encode_to_vec();
     let waiting = client.start(PUSH, push.clone().into(), push.len()).await;
     // A small push overtakes both.
     service.client.clone().push_logs(push_of(100_000)).await.unwrap();
@@ -439,7 +449,8 @@ async fn idle_uploads_in_the_queue_time_out_together() {
         let mut client = RawClient::connect(service.address).await;
         idle.push((client.start(PUSH, Bytes::from(vec![0; 1_000]), 3 * MIB).await, client));
     }
-    let (mut client, push) = (RawClient::connect(service.address).await, push_of(2 * MIB).encode_to_vec());
+    let mut client = RawClient::connect(service.address).await;
+    let push = push_of(2 * MIB).encode_to_vec();
     let waiting = client.start(PUSH, push.clone().into(), push.len()).await;
     // This is one grace period.
     advance_clock(Duration::from_secs(501)).await;
@@ -454,7 +465,8 @@ async fn idle_uploads_in_the_queue_time_out_together() {
 #[tokio::test]
 async fn idle_reader_gives_way_to_waiting_ones() {
     let service = TestServer::with_config(small_budget(3_000)).await;
-    let (pull, mut idle) = (fill(&service.ingest, 2), RawClient::connect(service.address).await);
+    let pull = fill(&service.ingest, 2);
+    let mut idle = RawClient::connect(service.address).await;
     idle.call(PULL, pull.clone()).await.unwrap();
     let mut client = RawClient::connect(service.address).await;
     let waiting = client.start(PULL, pull.clone(), pull.len()).await;
@@ -468,7 +480,8 @@ async fn idle_reader_gives_way_to_waiting_ones() {
 #[tokio::test]
 async fn connection_that_keeps_reading_is_not_stalled() {
     let service = TestServer::with_config(small_budget(600)).await;
-    let (pull, mut client) = (fill(&service.ingest, 2), service.ingest_client().await);
+    let pull = fill(&service.ingest, 2);
+    let mut client = service.ingest_client().await;
     let id = StreamId::from_u128(2);
     service.ingest.submit_embedding(id, &document(3 * MIB - 1_000)).unwrap();
     let read =
@@ -510,8 +523,10 @@ async fn shutdown_refuses_waiting_requests() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_retries_until_memory_is_free() {
     let service = TestServer::with_config(small_budget(3_600)).await;
-    let (client, id) = (connect(service.address), stratalog::StreamId::named(&new_id()));
-    let (mut stub, mut hog) = (service.ingest_client().await, Vec::new());
+    let client = connect(service.address);
+    let id = stratalog::StreamId::named(&new_id());
+    let mut stub = service.ingest_client().await;
+    let mut hog = Vec::new();
     let status = loop {
         let (tx, rx) = tokio::sync::mpsc::channel(1);
         match stub.submit_all(ReceiverStream::new(rx)).await {

@@ -34,7 +34,8 @@ fn values() -> HashMap<String, UpdateMetadataValue> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_fields_round_trip() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     let all_types = UpdateMetadata { metadata: values() };
     let document_only = values().into_iter().filter(|(key, _)| key == "chroma:document").collect();
     let removed = HashMap::from([("chroma:document".to_owned(), UpdateMetadataValue { value: None })]);
@@ -72,7 +73,9 @@ async fn all_fields_round_trip() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pull_returns_exact_range_of_one_collection() {
-    let (mut service, id, other) = (TestServer::start().await, new_id(), new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
+    let other = new_id();
     for round in 0..10 {
         let response = service.push(&id, 10).await.unwrap();
         assert_eq!(response.first_inserted_record_offset, Some(round * 10 + 1));
@@ -98,7 +101,8 @@ async fn unknown_collection_is_empty() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_push_round_trips() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     let large = |n: u64| OperationRecord {
         vector: Some(Vector { dimension: 512, vector: vec![n as u8; 2_048].into(), encoding: 0 }),
         ..record(n)
@@ -122,7 +126,8 @@ async fn assert_pull_range(service: &mut TestServer, id: &str, start: i64, size:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pull_can_start_and_end_inside_a_batch() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     for _ in 0..3 {
         service.push(&id, 3).await.unwrap();
     }
@@ -136,7 +141,8 @@ async fn pull_can_start_and_end_inside_a_batch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pull_can_span_over_a_thousand_batches() {
-    let (log, id) = (TestLog::new(), new_id());
+    let log = TestLog::new();
+    let id = new_id();
     let ingest = log.open_with(testkit::buffered_options());
     let mut service = TestServer::with_ingest(ingest, |config| log.configure(config)).await;
     for _ in 0..1_100 {
@@ -149,7 +155,8 @@ async fn pull_can_span_over_a_thousand_batches() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn skipped_records_do_not_count_towards_byte_limit() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     for _ in 0..3 {
         service.push(&id, 9).await.unwrap();
     }
@@ -163,7 +170,8 @@ async fn skipped_records_do_not_count_towards_byte_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_push_writes_nothing() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     let request_with = |modify: &dyn Fn(&mut PushLogsRequest)| {
         let mut request = PushLogsRequest { records: vec![record(1), record(2)], ..push_request(&id) };
         modify(&mut request);
@@ -197,7 +205,8 @@ async fn invalid_push_writes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn out_of_range_pull_is_rejected() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     service.push(&id, 5).await.unwrap();
     for (start, size) in [(1, 6), (5, 2), (6, 1), (0, 1), (-3, 1), (i64::MAX, i32::MAX)] {
         assert_rejected(service.pull(&id, start, size).await, Code::NotFound, "pull-logs-reason");
@@ -222,7 +231,8 @@ async fn message_limit_applies_to_requests_and_responses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsupported_methods_are_rejected() {
-    let (mut service, collection_id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let collection_id = new_id();
     let seal = SealLogRequest { collection_id: collection_id.clone() };
     assert_rejected(service.client.seal_log(seal).await, Code::FailedPrecondition, "sealing");
     let migrate = MigrateLogRequest { collection_id: collection_id.clone() };
@@ -241,7 +251,8 @@ async fn push_if(service: &mut TestServer, id: &str, next: i64, read: &[&str], n
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_push_detects_conflicts() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     service.push(&id, 3).await.unwrap();
     push_if(&mut service, &id, 4, &["id 0", "id 1"], 7).await.unwrap();
     // These writers observed the log before the previous push.
@@ -256,7 +267,8 @@ async fn conditional_push_detects_conflicts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_condition_is_rejected() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     service.push(&id, 5).await.unwrap();
     for next in [-1, 7, i64::MAX] {
         assert_rejected(push_if(&mut service, &id, next, &[], 9).await, Code::InvalidArgument, "expected");
@@ -275,7 +287,9 @@ async fn invalid_condition_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fork_starts_at_compaction_offset() {
-    let (mut service, source, target) = (TestServer::start().await, new_id(), new_id());
+    let mut service = TestServer::start().await;
+    let source = new_id();
+    let target = new_id();
     service.push(&source, 10).await.unwrap();
     service.update(&source, 4).await.unwrap();
     assert_eq!(service.fork(&source, &target).await.unwrap(), (4, 10));
@@ -292,7 +306,8 @@ async fn fork_starts_at_compaction_offset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_collection_can_be_forked() {
-    let (mut service, target) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let target = new_id();
     assert_eq!(service.fork(&new_id(), &target).await.unwrap(), (0, 0));
     assert_eq!(service.push(&target, 1).await.unwrap().first_inserted_record_offset, Some(1));
     service.shutdown().await;
@@ -300,7 +315,8 @@ async fn empty_collection_can_be_forked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn inspect_reports_log_state() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     let request =
         |id: &str| InspectLogStateRequest { collection_id: id.into(), database_name: "default".into() };
     let state = service.client.inspect_log_state(request(&id)).await.unwrap().into_inner();
@@ -318,7 +334,8 @@ async fn inspect_reports_log_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scrub_respects_byte_limit() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let mut service = TestServer::start().await;
+    let id = new_id();
     service.push(&id, 100).await.unwrap();
     let scrub = |max_bytes_to_read| ScrubLogRequest {
         log_to_scrub: Some(LogToScrub::CollectionId(id.clone())),

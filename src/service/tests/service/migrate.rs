@@ -129,7 +129,8 @@ fn everything_is_copied_and_the_source_is_unchanged() {
 
 #[test]
 fn interrupted_target_is_not_served() {
-    let (from, to) = (filled(TestLog::directory_only()), TestLog::new());
+    let from = filled(TestLog::directory_only());
+    let to = TestLog::new();
     panic::catch_unwind(AssertUnwindSafe(|| run(&from, &to, |_, _| panic!("interrupted")))).unwrap_err();
     // No interface has this address, so a daemon that accepts the log cannot hang the test.
     let daemon =
@@ -169,7 +170,8 @@ fn used_target_is_rejected() {
         let ingest = to.open();
         use_log(&ingest);
         ingest.close().unwrap();
-        let (before, files_before) = (contents(&to), files(&to));
+        let before = contents(&to);
+        let files_before = files(&to);
         assert_fails(run(&from, &to, |_, _| ()), "already has a log; migrate to a new directory or schema");
         assert!(files(&to) == files_before, "the target's files changed");
         assert_eq!(contents(&to), before);
@@ -179,7 +181,8 @@ fn used_target_is_rejected() {
 /// Its service would acknowledge writes to the unfinished copy.
 #[test]
 fn empty_target_that_is_open_is_rejected() {
-    let (from, to) = (filled(TestLog::directory_only()), TestLog::new());
+    let from = filled(TestLog::directory_only());
+    let to = TestLog::new();
     let running = to.open();
     assert_fails(run(&from, &to, |_, _| ()), "target: ");
     assert!(running.collections().unwrap().is_empty());
@@ -187,7 +190,8 @@ fn empty_target_that_is_open_is_rejected() {
 
 #[test]
 fn snapshot_is_not_changed_by_being_named_as_the_target() {
-    let (from, to) = (filled(TestLog::directory_only()), TestLog::directory_only());
+    let from = filled(TestLog::directory_only());
+    let to = TestLog::directory_only();
     Log::open_read_only(from.directory()).unwrap().snapshot(to.directory()).unwrap();
     let before = files(&to);
     assert_fails(run(&from, &to, |_, _| ()), "already has a log");
@@ -207,7 +211,8 @@ fn target_inside_the_source_is_rejected() {
 
 #[test]
 fn log_of_a_chroma_database_is_rejected() {
-    let (from, to) = (TestLog::directory_only(), TestLog::directory_only());
+    let from = TestLog::directory_only();
+    let to = TestLog::directory_only();
     let ingest = from.open();
     append(&ingest, StreamId::named("chroma/catalog"), 1);
     ingest.close().unwrap();
@@ -218,7 +223,8 @@ fn log_of_a_chroma_database_is_rejected() {
 
 #[test]
 fn source_directory_excludes_writers() {
-    let (from, to) = (filled(TestLog::directory_only()), TestLog::directory_only());
+    let from = filled(TestLog::directory_only());
+    let to = TestLog::directory_only();
     let writer = from.open();
     assert_fails(run(&from, &to, |_, _| ()), "is in use");
     assert!(!to.directory().exists());
@@ -277,11 +283,14 @@ async fn service_that_nobody_stopped_acknowledges_only_what_is_copied() {
     if !is_postgres() {
         return;
     }
-    let (from, to, id) = (TestLog::new(), TestLog::directory_only(), new_id());
+    let from = TestLog::new();
+    let to = TestLog::directory_only();
+    let id = new_id();
     let mut service = TestServer::with_log(&from, |_| ()).await;
     service.push(&id, 1).await.unwrap();
     let writers = [(); 4].map(|()| {
-        let (mut client, id) = (service.client.clone(), id.clone());
+        let mut client = service.client.clone();
+        let id = id.clone();
         tokio::spawn(async move {
             let request = PushLogsRequest { records: vec![record(0)], ..push_request(&id) };
             for count in 0.. {
@@ -305,7 +314,8 @@ async fn service_that_nobody_stopped_acknowledges_only_what_is_copied() {
 
 #[test]
 fn source_accepts_no_writes_unless_the_migration_fails_or_is_undone() {
-    let (from, used) = (filled(TestLog::new()), filled(TestLog::directory_only()));
+    let from = filled(TestLog::new());
+    let used = filled(TestLog::directory_only());
     let write = || migrate::open(&location(&from), true)?.submit_embedding(A, &OperationRecord::delete("a"));
     assert_fails(run(&from, &used, |_, _| ()), "already has a log");
     write().unwrap();
@@ -324,7 +334,8 @@ fn source_accepts_no_writes_unless_the_migration_fails_or_is_undone() {
 /// The target does not know the source's producers, so it must not take a retry for a new batch.
 #[test]
 fn retry_is_refused_by_the_target() {
-    let (from, to) = (TestLog::directory_only(), TestLog::new());
+    let from = TestLog::directory_only();
+    let to = TestLog::new();
     let submit = |ingest: &Ingest, sequence| {
         let options = idempotent(ProducerId::from_u128(1), sequence);
         ingest.collection(A).append((&[OperationRecord::delete("a")], &options))
@@ -340,7 +351,9 @@ fn retry_is_refused_by_the_target() {
 
 #[test]
 fn mistyped_locations_create_nothing() {
-    let (log, missing, directory) = (TestLog::new(), TestLog::new(), tempfile::tempdir().unwrap());
+    let log = TestLog::new();
+    let missing = TestLog::new();
+    let directory = tempfile::tempdir().unwrap();
     let source = log.open();
     append(&source, A, 3);
     source.close().unwrap();
@@ -366,7 +379,8 @@ fn mistyped_locations_create_nothing() {
 
 #[test]
 fn overrun_cursor_is_rejected_until_it_is_advanced() {
-    let (from, to) = (TestLog::directory_only(), TestLog::new());
+    let from = TestLog::directory_only();
+    let to = TestLog::new();
     let source = from.open_with(
         Options::new().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20))),
     );
@@ -387,11 +401,13 @@ fn overrun_cursor_is_rejected_until_it_is_advanced() {
 
 #[test]
 fn gap_of_a_repair_is_rejected_until_it_is_purged() {
-    let (damaged, from) = (filled(TestLog::directory_only()), TestLog::directory_only());
+    let damaged = filled(TestLog::directory_only());
+    let from = TestLog::directory_only();
     damaged.repair_without(&format!("{A} 1"), &from);
     assert_fails(run(&from, &TestLog::new(), |_, _| ()), "a repair has removed offset 2");
 
-    let (source, to) = (from.open(), TestLog::new());
+    let source = from.open();
+    let to = TestLog::new();
     source.collection(A).purge(seq_id(&source, A, 3).previous()).unwrap();
     source.close().unwrap();
     assert_eq!(run(&from, &to, |_, _| ()).unwrap().records, 4);

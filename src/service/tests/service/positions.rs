@@ -81,10 +81,14 @@ impl Writers {
             tasks: Vec::new(),
         };
         for writer in 0..4 {
-            let (is_done, is_counting) = (writers.is_done.clone(), writers.is_counting.clone());
-            let (counted, mut clients, id) = (writers.counted.clone(), clients.to_vec(), id.to_owned());
+            let is_done = writers.is_done.clone();
+            let is_counting = writers.is_counting.clone();
+            let counted = writers.counted.clone();
+            let mut clients = clients.to_vec();
+            let id = id.to_owned();
             writers.tasks.push(tokio::spawn(async move {
-                let (mut acknowledged, name) = (Vec::new(), new_id());
+                let mut acknowledged = Vec::new();
+                let name = new_id();
                 for n in (writer..).take_while(|_| !is_done.load(Ordering::SeqCst)) {
                     let record = OperationRecord { id: format!("{name} {n}"), ..record(0) };
                     let request = PushLogsRequest { records: vec![record.clone()], ..push_request(&id) };
@@ -115,7 +119,8 @@ impl Writers {
         let writes = futures_util::future::try_join_all(self.tasks).await.unwrap();
         chroma.compact(clients, 1).await;
         for acknowledged in writes {
-            let (mut read, own) = (chroma.get(id).records, HashSet::<_>::from_iter(&acknowledged));
+            let mut read = chroma.get(id).records;
+            let own = HashSet::<_>::from_iter(&acknowledged);
             read.retain(|record| own.contains(record));
             assert_eq!(read, acknowledged);
         }
@@ -187,9 +192,11 @@ async fn database_is_restored_beneath_running_replicas() {
 #[tokio::test(flavor = "multi_thread")]
 async fn push_that_waits_through_a_restore_is_acknowledged_only_if_chroma_reads_it() {
     for (position, is_read) in [(5, true), (100, false)] {
-        let (log, chroma) = (TestLog::new(), Chroma::start());
+        let log = TestLog::new();
+        let chroma = Chroma::start();
         let Some(schema) = &log.schema else { return };
-        let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+        let mut service = serve(&log, &chroma).await;
+        let id = chroma.create();
         service.push(&id, 5).await.unwrap();
         // Rewriting these rows is what loading a dump does.
         let restore = format!(
@@ -211,8 +218,10 @@ async fn push_that_waits_through_a_restore_is_acknowledged_only_if_chroma_reads_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_system_database_compacts_the_records_again() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (id, (services, clients)) = (chroma.create(), serve_replicas(&log, &chroma).await);
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let id = chroma.create();
+    let (services, clients) = serve_replicas(&log, &chroma).await;
     let writers = Writers::start(&clients, &id, true);
     let mut states = Vec::new();
     for _ in 0..2 {
@@ -228,8 +237,10 @@ async fn restored_system_database_compacts_the_records_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn purge_and_fork_ask_for_the_position_first() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let ids = [chroma.create(), chroma.create()];
     for id in &ids {
         service.push(id, 150).await.unwrap();
     }
@@ -256,8 +267,10 @@ async fn purge_and_fork_ask_for_the_position_first() {
 /// Chroma's compactor repairs a rollback with a report that cannot be told from a delayed one.
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_report_does_not_undo_a_rollback() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve_with(&log, &chroma, purge_promptly).await, chroma.create());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve_with(&log, &chroma, purge_promptly).await;
+    let id = chroma.create();
     service.push(&id, 10).await.unwrap();
     chroma.set_position(&id, 3);
     service.report(&id, 3).await.unwrap();
@@ -271,8 +284,10 @@ async fn delayed_report_does_not_undo_a_rollback() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn position_before_the_purge_point_refuses_pushes_until_it_is_put_right() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve_with(&log, &chroma, purge_promptly).await, chroma.create());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve_with(&log, &chroma, purge_promptly).await;
+    let id = chroma.create();
     let status = service.status_address.unwrap();
     service.push(&id, 150).await.unwrap();
     chroma.compact(&[service.client.clone()], 1).await;
@@ -317,8 +332,12 @@ async fn writes_are_read_although_a_running_compaction_has_read_lost_records() {
     let times = [Registered::BeforeTheCheck, Registered::BeforeTheFence, Registered::AfterTheWrites];
     let cases = |time| [(time, 20, true), (time, 100, true), (time, 100, false)];
     for (registered, count, uses_chromas_api) in times.into_iter().flat_map(cases) {
-        let (chroma, log, backup) = (Chroma::start(), TestLog::new(), TestLog::new());
-        let (id, old, new) = (chroma.create(), numbered("old", 0..100), numbered("new", 0..count));
+        let chroma = Chroma::start();
+        let log = TestLog::new();
+        let backup = TestLog::new();
+        let id = chroma.create();
+        let old = numbered("old", 0..100);
+        let new = numbered("new", 0..count);
         let service = serve(&log, &chroma).await;
         push_ids(service.client.clone(), &id, &old[..40]).await;
         service.shutdown().await;
@@ -359,8 +378,10 @@ async fn writes_are_read_although_a_running_compaction_has_read_lost_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn collection_is_fenced_once_before_the_first_push_of_a_history() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
     service.scout(&id).await;
     assert_eq!(chroma.get(&id).fences, 0);
     let ids = numbered("id", 0..16);
@@ -380,9 +401,10 @@ async fn collection_is_fenced_once_before_the_first_push_of_a_history() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn push_is_rejected_until_the_fence_succeeds() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, [fenced, id, deleted]) =
-        (serve(&log, &chroma).await, [(); 3].map(|()| chroma.create()));
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let [fenced, id, deleted] = [(); 3].map(|()| chroma.create());
     service.push(&fenced, 1).await.unwrap();
     *chroma.fault.lock() = Fault::NoFlushes;
     for attempts in 1..=3 {
@@ -401,11 +423,14 @@ async fn push_is_rejected_until_the_fence_succeeds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn append_to_a_collection_of_chroma_waits_for_the_fence() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
     *chroma.fault.lock() = Fault::NoFlushes;
     service.push(&id, 1).await.unwrap_err();
-    let (client, record) = (connect(service.address), [ingest::OperationRecord::delete("a")]);
+    let client = connect(service.address);
+    let record = [ingest::OperationRecord::delete("a")];
     client.collection("not Chroma's").append(&record).unwrap();
     let pending = [(); 3].map(|()| client.collection(parse_id(&id)).submit(&record).unwrap());
     wait_until("the append is retried", || chroma.get(&id).fences > 2);
@@ -523,9 +548,11 @@ async fn slow_system_database_delays_pushes_queries_and_polls_but_stops_none() {
 /// Otherwise, the retries would fail the very compactions that can free a full database.
 #[tokio::test(flavor = "multi_thread")]
 async fn fence_that_cannot_be_stored_is_not_repeated() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
     let Some(schema) = &log.schema else { return };
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
     service.scout(&id).await;
     let fail = format!(
         "create function {schema}.fail() returns trigger language plpgsql as 'begin raise disk_full; end';
@@ -543,7 +570,8 @@ async fn fence_that_cannot_be_stored_is_not_repeated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn first_use_of_a_collection_writes_no_checkpoint_and_starts_no_segment() {
-    let (log, chroma) = (TestLog::directory_only(), Chroma::start());
+    let log = TestLog::directory_only();
+    let chroma = Chroma::start();
     let mut service = serve(&log, &chroma).await;
     let mut files = Vec::new();
     for position in (1..=50).map(|n| 1_000_000 * n) {
@@ -560,7 +588,8 @@ async fn first_use_of_a_collection_writes_no_checkpoint_and_starts_no_segment() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_poll_leaves_a_healthy_system_database_available() {
-    let (log, chroma) = (TestLog::directory_only(), Chroma::start());
+    let log = TestLog::directory_only();
+    let chroma = Chroma::start();
     let ingest = log.open_with(testkit::buffered_options().durability(stratalog::Durability::Buffered(None)));
     let ids = Vec::from_iter((0..1_700).map(|_| chroma.create()));
     for id in &ids {
@@ -583,8 +612,10 @@ async fn long_poll_leaves_a_healthy_system_database_available() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn position_that_no_compaction_could_reach_loses_nothing() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
     service.push(&id, 5).await.unwrap();
     chroma.set_position(&id, 1 << 48);
     assert_eq!(service.dirty(1).await, []);
@@ -603,8 +634,10 @@ async fn position_that_no_compaction_could_reach_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uncompacted_records_from_before_the_fence_are_saved_with_missed_ones() {
-    let (log, chroma) = (TestLog::directory_only(), Chroma::start());
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let log = TestLog::directory_only();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
     service.push(&id, 10).await.unwrap();
     service.shutdown().await;
     let mut service = serve(&log, &chroma).await;
@@ -621,8 +654,10 @@ async fn uncompacted_records_from_before_the_fence_are_saved_with_missed_ones() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn report_of_a_deletion_is_ignored_while_the_collection_is_live() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
     service.push(&id, 5).await.unwrap();
     service.report_deleted(&[&id]).await;
     assert_eq!(service.dirty(1).await, [(id.clone(), 1)]);
@@ -634,8 +669,10 @@ async fn report_of_a_deletion_is_ignored_while_the_collection_is_live() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missed_records_outlast_a_restart_until_the_position_goes_back_or_they_are_deleted() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let ids = [chroma.create(), chroma.create()];
     for id in &ids {
         service.push(id, 5).await.unwrap();
         chroma.set_position(id, 20);
@@ -667,8 +704,10 @@ async fn missed_records_outlast_a_restart_until_the_position_goes_back_or_they_a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_replies_are_requested_in_parts() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, ids) = (serve(&log, &chroma).await, [chroma.create(), chroma.create()]);
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let ids = [chroma.create(), chroma.create()];
     for id in &ids {
         service.push(id, 5).await.unwrap();
         chroma.set_position(id, 5);
@@ -680,7 +719,8 @@ async fn large_replies_are_requested_in_parts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_collection_is_purged_despite_a_long_retention_period() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
     let Some(schema) = &log.schema else { return };
     let mut service = serve_with(&log, &chroma, |config| {
         (config.retention.compacted_seconds, config.retention.deleted_seconds) = (25 * 3600, 12 * 3600);
@@ -717,10 +757,12 @@ async fn skipping_waits_for_other_consumers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_skip_is_finished_after_a_restart() {
-    let (options, chroma) = (IngestOptions::new().log(testkit::quiet_options()), Chroma::start());
+    let options = IngestOptions::new().log(testkit::quiet_options());
+    let chroma = Chroma::start();
     let serve = |ingest| TestServer::with_ingest(ingest, |config| chroma.configure(config));
     for failing_call in 1.. {
-        let (memory, id) = (MemoryStorage::with_system_clock(), chroma.create());
+        let memory = MemoryStorage::with_system_clock();
+        let id = chroma.create();
         let storage = FaultyStorage::wrap(memory.clone());
         let ingest = options.open_storage(Arc::new(storage.clone())).unwrap();
         ingest.submit_embeddings(parse_id(&id), &["a", "b"].map(ingest::OperationRecord::delete)).unwrap();
@@ -745,10 +787,14 @@ async fn interrupted_skip_is_finished_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_that_follow_an_interrupted_skip_are_saved_too() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
-    let (ingest, record) = (service.ingest.clone(), [ingest::OperationRecord::delete("a")]);
-    let (collection, saved) = (ingest.collection(parse_id(&id)), |last| format!("{id} offsets 1 to {last}"));
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
+    let ingest = service.ingest.clone();
+    let record = [ingest::OperationRecord::delete("a")];
+    let collection = ingest.collection(parse_id(&id));
+    let saved = |last| format!("{id} offsets 1 to {last}");
     collection.append(&record).unwrap();
     collection.fork(saved(1), LogOffset(1)).unwrap();
     collection.append(&record).unwrap();
@@ -760,9 +806,12 @@ async fn records_that_follow_an_interrupted_skip_are_saved_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is_purged() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
     let mut service = serve_with(&log, &chroma, purge_promptly).await;
-    let (status, checked, unchecked) = (service.status_address.unwrap(), chroma.create(), chroma.create());
+    let status = service.status_address.unwrap();
+    let checked = chroma.create();
+    let unchecked = chroma.create();
     service.push(&checked, 10).await.unwrap();
     let entry = |id: &str, log_position| Collection { id: id.into(), log_position, ..Collection::default() };
     let faults = [
@@ -815,8 +864,10 @@ async fn without_an_answer_only_checked_collections_accept_pushes_and_nothing_is
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unregistered_collection_refuses_pushes_and_keeps_its_records() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
-    let (mut service, id) = (serve(&log, &chroma).await, chroma.create());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
     service.push(&id, 5).await.unwrap();
     chroma.compact(&[service.client.clone()], 1).await;
     service.shutdown().await;
@@ -832,7 +883,8 @@ async fn unregistered_collection_refuses_pushes_and_keeps_its_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chromas_api_is_not_served_and_nothing_is_purged_without_the_setting() {
-    let (log, id) = (TestLog::new(), new_id());
+    let log = TestLog::new();
+    let id = new_id();
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 10).await.unwrap();
     service.update(&id, 10).await.unwrap();
@@ -863,8 +915,10 @@ async fn chromas_api_is_not_served_and_nothing_is_purged_without_the_setting() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_that_needs_records_which_a_repair_has_lost_is_not_retried() {
-    let (chroma, [damaged, log]) = (Chroma::start(), [(); 2].map(|()| TestLog::directory_only()));
-    let (service, id) = (serve(&damaged, &chroma).await, chroma.create());
+    let chroma = Chroma::start();
+    let [damaged, log] = [(); 2].map(|()| TestLog::directory_only());
+    let service = serve(&damaged, &chroma).await;
+    let id = chroma.create();
     for ids in numbered("precious", 1..4).chunks(1) {
         push_ids(service.client.clone(), &id, ids).await;
     }
@@ -879,7 +933,8 @@ async fn read_that_needs_records_which_a_repair_has_lost_is_not_retried() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_number_of_compactors_needs_one_round() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
     let (mut services, clients) = serve_replicas(&log, &chroma).await;
     let ids = [(); 24].map(|()| chroma.create());
     for compactors in 1..=4 {
@@ -894,7 +949,8 @@ async fn any_number_of_compactors_needs_one_round() {
 
 #[tokio::test]
 async fn jobs_of_a_dead_replica_are_offered_less_and_less_often() {
-    let (log, chroma) = (TestLog::new(), Chroma::start());
+    let log = TestLog::new();
+    let chroma = Chroma::start();
     let mut service = TestServer::with_log(&log, |config| {
         chroma.configure(config);
         enable_status(config);

@@ -45,7 +45,8 @@ pub(crate) async fn switchable(upstream: Upstream) -> SocketAddr {
 
 /// Starts a proxy that delays data and drops connections at random.
 pub(crate) async fn flaky(upstream: SocketAddr, seed: u64) -> SocketAddr {
-    let (mut rng, mut connections) = (Rng::with_seed(seed), 0);
+    let mut rng = Rng::with_seed(seed);
+    let mut connections = 0;
     let relay = move |mut client: TcpStream, mut server: TcpStream| {
         // Every eighth connection lasts exponentially longer, so that large batches eventually get through
         // on a slow machine.
@@ -54,7 +55,8 @@ pub(crate) async fn flaky(upstream: SocketAddr, seed: u64) -> SocketAddr {
             if connections % 8 == 0 { 500 << (connections / 8).min(16) } else { rng.u64(5..155) };
         let mut rng = rng.fork();
         async move {
-            let ((client_rx, client_tx), (server_rx, server_tx)) = (client.split(), server.split());
+            let (client_rx, client_tx) = client.split();
+            let (server_rx, server_tx) = server.split();
             tokio::select! {
                 () = copy_with_delays(client_rx, server_tx, rng.fork()) => {}
                 () = copy_with_delays(server_rx, client_tx, rng.fork()) => {}
@@ -127,11 +129,12 @@ impl Delaying {
         let trap = Arc::<Mutex<Option<(String, oneshot::Sender<HeldRequest>)>>>::default();
         let shared = Arc::clone(&trap);
         let relay = move |client: TcpStream, server: TcpStream| {
-            let (trap, client) = (Arc::clone(&shared), client.into_std().unwrap());
+            let trap = Arc::clone(&shared);
+            let client = client.into_std().unwrap();
             let (mut client_rx, mut client_tx) =
                 TcpStream::from_std(client.try_clone().unwrap()).unwrap().into_split();
-            let ((mut server_rx, mut server), (tx, answered)) =
-                (server.into_split(), mpsc::unbounded_channel());
+            let (mut server_rx, mut server) = server.into_split();
+            let (tx, answered) = mpsc::unbounded_channel();
             tokio::spawn(async move {
                 while let Some((frame, stream)) = read_frame(&mut server_rx).await {
                     let _ = client_tx.write_all(&frame).await;

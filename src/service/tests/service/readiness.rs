@@ -20,7 +20,8 @@ async fn assert_health(address: SocketAddr, status: SocketAddr, is_ready: bool) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_that_becomes_read_only() {
-    let (sandbox, output) = (Sandbox::new(STRATALOGD, 0o555, &["log"]), temp_file(""));
+    let sandbox = Sandbox::new(STRATALOGD, 0o555, &["log"]);
+    let output = temp_file("");
     let mut command = sandbox.command("--listen 127.0.0.1:0 --dir log");
     let (_daemon, address, status) = Daemon::spawn_logged(&mut command, output.path());
     for (mode, is_ready) in [(0o700, true), (0o500, false), (0o700, true)] {

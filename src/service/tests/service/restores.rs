@@ -82,7 +82,8 @@ fn write_offline(log: &TestLog, id: StreamId, count: usize) {
 
 /// Returns a log with 10 records and a cursor in `A`, and a copy of it with the same identity.
 fn log_and_copy() -> (TestLog, TestLog) {
-    let (log, copy) = (TestLog::new(), TestLog::new());
+    let log = TestLog::new();
+    let copy = TestLog::new();
     let ingest = log.open();
     write(&ingest, A, 10);
     ingest.collection(A).cursor("consumer").open().unwrap();
@@ -141,12 +142,15 @@ impl Subscriber {
 fn check_rollback(kept: u64, back_up: fn(&TestLog, &TestLog)) {
     // The clients come back either before or after the log has grown again.
     for early in [0, 80] {
-        let (log, copy) = (TestLog::new(), TestLog::new());
+        let log = TestLog::new();
+        let copy = TestLog::new();
         write_offline(&log, A, 50);
         back_up(&log, &copy);
         let mut deployment = Deployment::new(&log);
-        let (producer, consumer) = (deployment.connect(), deployment.connect());
-        let (previous, lost) = (seq_id(&consumer, A, kept), write(&producer, A, 50));
+        let producer = deployment.connect();
+        let consumer = deployment.connect();
+        let previous = seq_id(&consumer, A, kept);
+        let lost = write(&producer, A, 50);
         let subscriber = Subscriber::new(&consumer);
         subscriber.receive(1, 100);
         // This subscriber starts at the cursor, so it has not received any record.
@@ -210,9 +214,10 @@ fn repeated_batch_does_not_hide_the_loss_of_a_later_one() {
 }
 
 fn check_loss_before_repeated_batch(collection: StreamId) {
-    let (log, copy) = (TestLog::new(), TestLog::new());
-    let (records, options) =
-        ([OperationRecord::delete("a")], testkit::idempotent(ProducerId::from_u128(1), 1));
+    let log = TestLog::new();
+    let copy = TestLog::new();
+    let records = [OperationRecord::delete("a")];
+    let options = testkit::idempotent(ProducerId::from_u128(1), 1);
     let ingest = log.open();
     ingest.collection(A).append((&records, &options)).unwrap();
     ingest.close().unwrap();
@@ -249,7 +254,8 @@ fn database_can_be_restored_under_a_running_service() {
     }
     // With no records, the collection is missing from the copy altogether.
     for copied in [0, 10] {
-        let (log, copy) = (TestLog::new(), TestLog::new());
+        let log = TestLog::new();
+        let copy = TestLog::new();
         write_offline(&log, A, copied);
         log.copy_to(&copy);
         let mut deployment = Deployment::new(&log);
@@ -257,7 +263,8 @@ fn database_can_be_restored_under_a_running_service() {
         let lost = write(&producer, A, 30 - copied);
         let subscriber = Subscriber::new(&deployment.connect());
         subscriber.receive(1, 30);
-        let (runtime, service) = (&deployment.runtime, deployment.service.as_mut().unwrap());
+        let runtime = &deployment.runtime;
+        let service = deployment.service.as_mut().unwrap();
         let request = ReadRequest { collection: A.to_string(), ..Default::default() };
         let mut stub = runtime.block_on(service.ingest_client());
         let mut pages = runtime.block_on(stub.subscribe(request)).unwrap().into_inner();

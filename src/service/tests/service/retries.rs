@@ -31,7 +31,8 @@ async fn lost_response_reports_unknown_outcome() {
     let service = TestServer::start().await;
     // On a slow machine the batch can expire before it is written, so retry with longer deadlines.
     for attempt in 0..8 {
-        let (id, discard) = (StreamId::named(&new_id()), Arc::new(AtomicBool::new(false)));
+        let id = StreamId::named(&new_id());
+        let discard = Arc::new(AtomicBool::new(false));
         let address = proxy::lossy(service.address, Arc::clone(&discard)).await;
         let client = connect_with_deadline(address, SHORT_DEADLINE * (1 << attempt));
         discard.store(true, Ordering::SeqCst);
@@ -140,13 +141,16 @@ async fn reset_is_not_restarted_after_a_disconnect() {
     for collection in [&first, &second] {
         collection.append(&[OperationRecord::delete("old")]).unwrap();
     }
-    let (id, mut client) = (RequestId::random(), service.ingest_client().await);
+    let id = RequestId::random();
+    let mut client = service.ingest_client().await;
     let reset = || {
-        let (mut client, mut request) = (client.clone(), Request::new(ResetRequest {}));
+        let mut client = client.clone();
+        let mut request = Request::new(ResetRequest {});
         id.insert_into(request.metadata_mut(), None);
         async move { client.reset(request).await }
     };
-    let (attempt, retry) = (reset(), reset());
+    let attempt = reset();
+    let retry = reset();
     gate.close();
     let attempt = tokio::spawn(attempt);
     gate.wait_until_blocked();
@@ -395,7 +399,8 @@ async fn appends_without_a_deadline_wait_out_an_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_in_flight_keep_their_order_across_a_restart() {
-    let (log, discard) = (TestLog::new(), Arc::new(AtomicBool::new(false)));
+    let log = TestLog::new();
+    let discard = Arc::new(AtomicBool::new(false));
     let service = TestServer::with_log(&log, |_| ()).await;
     let upstream =
         Arc::new(parking_lot::Mutex::new(Some(proxy::lossy(service.address, Arc::clone(&discard)).await)));
@@ -447,7 +452,8 @@ async fn other_writes_do_not_overtake_async_appends() {
     let service = TestServer::start().await;
     let client = connect(service.address);
     let start = |name| {
-        let (collection, records) = (client.collection(name), [OperationRecord::delete("a")]);
+        let collection = client.collection(name);
+        let records = [OperationRecord::delete("a")];
         (Vec::from_iter((0..50).map(|_| collection.append_async(&records))), collection)
     };
     let (_appends, skipped) = start("skipped");
@@ -461,7 +467,8 @@ async fn other_writes_do_not_overtake_async_appends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn forgotten_producer_is_told_how_to_continue() {
     let service = TestServer::with_log(&TestLog::directory_only(), |_| ()).await;
-    let (notes, records) = (connect(service.address).collection(COLLECTION), [OperationRecord::delete("a")]);
+    let notes = connect(service.address).collection(COLLECTION);
+    let records = [OperationRecord::delete("a")];
     let append = |n| notes.append((&records, &idempotent(ProducerId::from_u128(7), n)));
     append(1).unwrap();
     notes.append(&records).unwrap();

@@ -26,7 +26,8 @@ async fn shutdown_under_load_keeps_acknowledged_records() {
     let service = TestServer::with_log(&log, |config| config.drain_ms = 50).await;
     let producers: Vec<_> = (0..8)
         .map(|_| {
-            let (mut client, id) = (service.client.clone(), new_id());
+            let mut client = service.client.clone();
+            let id = new_id();
             tokio::spawn(async move {
                 let mut acknowledged = 0;
                 loop {
@@ -67,7 +68,8 @@ async fn shutdown_under_load_keeps_acknowledged_records() {
 #[tokio::test]
 async fn draining_service_is_unhealthy_but_handles_requests() {
     let service = TestServer::with_config(|config| config.drain_ms = 60_000).await;
-    let (mut health, mut client) = (HealthClient::new(channel(service.address)), service.client.clone());
+    let mut health = HealthClient::new(channel(service.address));
+    let mut client = service.client.clone();
     let mut is_serving = async |name: &str| {
         let request = HealthCheckRequest { service: name.into() };
         health.check(request).await.unwrap().into_inner().status == ServingStatus::Serving as i32
@@ -90,7 +92,8 @@ async fn draining_service_is_unhealthy_but_handles_requests() {
 async fn failed_sync_is_not_retryable_and_stops_service() {
     let storage = SimulatedStorage::new(1);
     let ingest = IngestOptions::new().open_storage(Arc::new(storage.clone())).unwrap();
-    let (mut service, id) = (TestServer::with_ingest(ingest, |_| ()).await, new_id());
+    let mut service = TestServer::with_ingest(ingest, |_| ()).await;
+    let id = new_id();
     service.push(&id, 1).await.unwrap();
     (1..100).for_each(|sync| storage.fail_sync(sync));
     assert_rejected(service.push(&id, 1).await, Code::Internal, "is unknown");
@@ -180,9 +183,11 @@ fn sigkill_neither_loses_nor_duplicates_records(kills: u64) {
     let kills = std::env::var("KILLS").map_or(kills, |kills| kills.parse().unwrap());
     let log = TestLog::new();
     let (mut service, address) = Daemon::spawn(&mut command(&log, private_address()));
-    let (stop, client) = (Arc::new(AtomicBool::new(false)), connect(address));
+    let stop = Arc::new(AtomicBool::new(false));
+    let client = connect(address);
     let subscribe = |n| {
-        let (subscriber, (tx, rx)) = (connect(address), mpsc::channel());
+        let subscriber = connect(address);
+        let (tx, rx) = mpsc::channel();
         let consume = move |records: &[LogRecord]| {
             Ok(records.iter().try_for_each(|entry| tx.send(offset_and_id(entry)))?)
         };
@@ -193,7 +198,8 @@ fn sigkill_neither_loses_nor_duplicates_records(kills: u64) {
     let subscribers: Vec<_> = (0..COLLECTIONS).map(subscribe).collect();
     let producers: Vec<_> = (0..CLIENTS)
         .map(|index| {
-            let (client, stop) = (connect(address), Arc::clone(&stop));
+            let client = connect(address);
+            let stop = Arc::clone(&stop);
             thread::spawn(move || produce(&client, index, &stop))
         })
         .collect();

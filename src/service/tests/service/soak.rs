@@ -100,10 +100,12 @@ fn resources_level_off_and_records_are_written_once() {
             .connect(&format!("http://{address}"))
     };
 
-    let (start, mut samples) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut samples = Vec::new();
     for round in 0..ROUNDS {
         std::thread::sleep(Duration::from_secs(round).saturating_sub(start.elapsed()));
-        let (client, id) = (connect(&token).unwrap(), testkit::stream((1 + round % COLLECTIONS).into()));
+        let client = connect(&token).unwrap();
+        let id = testkit::stream((1 + round % COLLECTIONS).into());
         let first = 1 + round / COLLECTIONS * BATCHES_PER_ROUND;
         if first == 1 {
             client.collection(id).cursor("checker").advance(stratalog::SeqId(0)).unwrap();

@@ -190,7 +190,8 @@ impl TestServer {
     }
 
     fn spawn(server: Server, ingest: Ingest) -> Self {
-        let (address, status_address) = (server.address(), server.status_address());
+        let address = server.address();
+        let status_address = server.status_address();
         let chroma_address = server.chroma_address();
         let (shutdown_tx, rx) = oneshot::channel();
         let signal = async { drop(rx.await) };
@@ -387,7 +388,8 @@ pub(crate) fn enable_status(config: &mut Config) {
 
 /// Returns the whole HTTP response, including its status line.
 pub(crate) fn http_get(address: SocketAddr, path: &str) -> String {
-    let (request, mut response) = (format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n"), String::new());
+    let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n");
+    let mut response = String::new();
     // On a slow machine, a short client timeout can close the connection first.
     wait_until("the status listener responds", || {
         let mut connection = std::net::TcpStream::connect(address).unwrap();

@@ -14,7 +14,8 @@ use crate::support::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_and_status_page_report_activity() {
     let mut service = TestServer::with_config(enable_status).await;
-    let (id, other) = (new_id(), new_id());
+    let id = new_id();
+    let other = new_id();
     service.push(&id, 3).await.unwrap();
     service.push(&other, 1).await.unwrap();
     service.push("no id", 1).await.unwrap_err();
@@ -67,7 +68,8 @@ async fn status_page_is_disabled_by_default() {
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_follow_subscriptions_purges_and_deletions() {
     let mut service = TestServer::with_config(enable_status).await;
-    let (status, client) = (service.status_address.unwrap(), connect(service.address));
+    let status = service.status_address.unwrap();
+    let client = connect(service.address);
     let count: u64 = std::env::var("METRICS_COLLECTIONS").map_or(5, |count| count.parse().unwrap());
     let ids: Vec<_> =
         (0..count).map(|n| service.ingest.admin().name_collection(&format!("notes-{n}")).unwrap()).collect();
@@ -167,12 +169,14 @@ fn daemon_reports_recovery_writes_and_deletions() {
 
 #[test]
 fn daemon_counts_background_errors() {
-    let (log, output) = (TestLog::directory_only(), temp_file(""));
+    let log = TestLog::directory_only();
+    let output = temp_file("");
     let (_daemon, address, status) = Daemon::spawn_logged(&mut Daemon::command(&log), output.path());
     wait_for_metric(status, "background_errors_total", 0);
     // A full segment is indexed in the background, but its index cannot replace a directory.
     fs::create_dir(log.directory().join("00000000000000000001.index")).unwrap();
-    let (client, record) = (connect(address), OperationRecord::add("a").document("x".repeat(1 << 20)));
+    let client = connect(address);
+    let record = OperationRecord::add("a").document("x".repeat(1 << 20));
     for _ in 0..4 {
         client.submit_embedding(testkit::stream(1), &record).unwrap();
     }
@@ -181,7 +185,8 @@ fn daemon_counts_background_errors() {
 
 #[test]
 fn daemon_applies_retention_settings() {
-    let (log, id) = (TestLog::new(), testkit::stream(1));
+    let log = TestLog::new();
+    let id = testkit::stream(1);
     for (setting, first) in [("UP_TO_CURSORS__MAX_AGE_SECONDS", 2), ("PAST_CURSORS__MAX_LOG_BYTES", 4)] {
         let mut command = Daemon::command(&log);
         let (daemon, address) = Daemon::spawn(command.env(format!("STRATALOG_RETENTION__{setting}"), "1"));

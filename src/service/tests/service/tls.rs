@@ -35,7 +35,8 @@ fn enable_tls(client_ca: Option<&str>) -> impl FnOnce(&mut Config) {
 }
 
 fn submit(address: &str, options: ClientOptions) -> Result<LogOffset, Error> {
-    let (client, records) = (options.connect(address)?, [OperationRecord::delete("a")]);
+    let client = options.connect(address)?;
+    let records = [OperationRecord::delete("a")];
     Ok(client.collection(StreamId::from_u128(1)).append(&records)?.first_log_offset)
 }
 
@@ -59,7 +60,8 @@ async fn client_needs_matching_root_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_scheme_is_not_retried() {
-    let (secure, plain) = (TestServer::with_config(enable_tls(None)).await, TestServer::start().await);
+    let secure = TestServer::with_config(enable_tls(None)).await;
+    let plain = TestServer::start().await;
     for (address, options, advice) in [
         (format!("http://{}", secure.address), ClientOptions::new(), "with https://"),
         (
@@ -88,7 +90,8 @@ async fn mutual_tls_requires_client_certificate() {
 
 #[test]
 fn sighup_reloads_certificates_and_explains_invalid_ones() {
-    let (log, [certificate, key, stderr]) = (TestLog::new(), ["", "", ""].map(temp_file));
+    let log = TestLog::new();
+    let [certificate, key, stderr] = ["", "", ""].map(temp_file);
     let install = |certificate_name, key_name| {
         std::fs::write(&certificate, read(certificate_name)).unwrap();
         std::fs::write(&key, read(key_name)).unwrap();
@@ -101,8 +104,8 @@ fn sighup_reloads_certificates_and_explains_invalid_ones() {
             .env("STRATALOG_TLS__KEY", key.path())
             .stderr(stderr.reopen().unwrap()),
     );
-    let (address, options) =
-        (format!("https://{address}"), ClientOptions::new().root_certificate(read("root.pem")));
+    let address = format!("https://{address}");
+    let options = ClientOptions::new().root_certificate(read("root.pem"));
     testkit::wait_until("the client reports the cause", || {
         submit_error(&address, options.clone()).contains("invalid peer certificate")
     });
@@ -138,7 +141,8 @@ fn serve_recipe(log: &TestLog, directory: &Path, edit: (&str, &str)) -> (Daemon,
 
 #[test]
 fn certificate_from_the_guide_works_and_its_expiry_is_reported() {
-    let (log, directory) = (TestLog::new(), tempfile::tempdir().unwrap());
+    let log = TestLog::new();
+    let directory = tempfile::tempdir().unwrap();
     let read = |name| std::fs::read_to_string(directory.path().join(name)).unwrap();
     let start = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let (_daemon, address, status) = serve_recipe(&log, directory.path(), ("-days 365", "-days 2"));
@@ -152,7 +156,8 @@ fn certificate_from_the_guide_works_and_its_expiry_is_reported() {
 #[test]
 fn unusable_certificates_fail_at_once_and_name_the_fix() {
     for (edit, advice) in [(("CA:FALSE", "CA:TRUE"), "CA:FALSE"), ((",IP:127.0.0.1", ""), "subjectAltName")] {
-        let (log, directory) = (TestLog::new(), tempfile::tempdir().unwrap());
+        let log = TestLog::new();
+        let directory = tempfile::tempdir().unwrap();
         let (_daemon, address, _) = serve_recipe(&log, directory.path(), edit);
         let root = std::fs::read(directory.path().join("server.pem")).unwrap();
         let error = submit(&address, ClientOptions::new().root_certificate(root)).unwrap_err();

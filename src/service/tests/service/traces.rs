@@ -34,7 +34,8 @@ impl TraceService for Collector {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn spans_join_callers_trace() {
-    let (collector, listener) = (Collector::default(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let collector = Collector::default();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let trace_service = TraceServiceServer::new(collector.clone());
     tokio::spawn(
@@ -43,7 +44,8 @@ async fn spans_join_callers_trace() {
             .serve_with_incoming(TcpListenerStream::new(listener)),
     );
     let mut service = TestServer::with_config(|config| config.trace_endpoint = Some(endpoint.into())).await;
-    let (w3c, chroma) = ("0af7651916cd43dd8448eb211c80319c", "1bf7651916cd43dd8448eb211c80319c");
+    let w3c = "0af7651916cd43dd8448eb211c80319c";
+    let chroma = "1bf7651916cd43dd8448eb211c80319c";
     let parent = "b7ad6b7169203331";
     for headers in [
         vec![("traceparent", format!("00-{w3c}-{parent}-01"))],

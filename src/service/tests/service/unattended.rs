@@ -55,7 +55,8 @@ fn missing_log_is_refused_until_it_is_created() {
 
 #[test]
 fn blocked_output_stops_neither_requests_nor_shutdown() {
-    let (log, (mut stream, _collector)) = (TestLog::new(), UnixStream::pair().unwrap());
+    let log = TestLog::new();
+    let (mut stream, _collector) = UnixStream::pair().unwrap();
     stream.set_nonblocking(true).unwrap();
     while stream.write(&[0; 4_096]).is_ok() {}
     stream.set_nonblocking(false).unwrap();
@@ -70,7 +71,8 @@ fn blocked_output_stops_neither_requests_nor_shutdown() {
 
 #[test]
 fn output_beyond_the_file_size_limit_is_counted() {
-    let (log, stderr) = (TestLog::new(), temp_file(""));
+    let log = TestLog::new();
+    let stderr = temp_file("");
     // The file is sparse, and larger than the limit in any shell's unit.
     stderr.as_file().set_len(1 << 30).unwrap();
     let mut command = Command::new("sh");
@@ -86,7 +88,8 @@ fn output_beyond_the_file_size_limit_is_counted() {
 #[test]
 #[cfg(target_os = "linux")]
 fn segments_are_mapped_only_on_request() {
-    let (log, id) = (TestLog::directory_only(), testkit::stream(1));
+    let log = TestLog::directory_only();
+    let id = testkit::stream(1);
     for (mode, is_mapped) in [(Some("mapped"), true), (Some("positioned"), false), (None, false)] {
         let (daemon, address) =
             Daemon::spawn(Daemon::command(&log).envs(mode.map(|mode| ("STRATALOG_READ_MODE", mode))));

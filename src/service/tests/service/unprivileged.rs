@@ -49,7 +49,8 @@ fn serve_snapshot_and_migrate_without_parent_access() {
 #[test]
 fn remote_snapshot_is_private_and_verified() {
     let sandbox = Sandbox::new(STRATALOGD, 0o555, &["log", "backups"]);
-    let (segment, backup) = (sandbox.path("log").join(SEGMENT), sandbox.path("backups/nightly"));
+    let segment = sandbox.path("log").join(SEGMENT);
+    let backup = sandbox.path("backups/nightly");
     let (_daemon, client) = start(&sandbox);
     submit_500(&client);
     set_mode(&segment, 0o600);

@@ -21,7 +21,8 @@ pub(super) fn submit(
     since: i64,
 ) -> Result<PendingSubmit> {
     let ready = |appended| PendingSubmit::new(future::ready(Ok(appended)));
-    let (mut attempts, mut assigned_end) = (0, LogOffset(0));
+    let mut attempts = 0;
+    let mut assigned_end = LogOffset(0);
     loop {
         let end = wait_for_offset(backend, id, assigned_end)?;
         if let Some(original) = find_original(backend, id, batch, end, since) {
@@ -68,7 +69,8 @@ fn find_original(
     since: i64,
 ) -> Option<Appended> {
     let first = end.0.checked_sub(batch.len() as u64).filter(|first| *first > 0)?;
-    let (mut page, mut first_seq_id) = (Vec::new().into_iter(), None);
+    let mut page = Vec::new().into_iter();
+    let mut first_seq_id = None;
     for (index, payload) in batch.iter().enumerate() {
         if page.as_slice().is_empty() {
             // Pages start small because most batches differ in the first record.

@@ -144,7 +144,8 @@ impl fmt::Display for Finding {
             _ => write!(f, ": expected {}, found {}", self.expected, self.found)?,
         }
         if let Some(seq_ids) = &self.seq_ids {
-            let (first, last) = (seq_ids.start(), seq_ids.end());
+            let first = seq_ids.start();
+            let last = seq_ids.end();
             if first == last {
                 write!(f, "; affects SeqId {first}")?
             } else {

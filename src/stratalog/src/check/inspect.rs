@@ -119,7 +119,9 @@ pub fn inspect(
         _ => return inspect_other(file, name, visitor),
     };
     let Error::Corrupt(corruption) = error else { return Err(error) };
-    let (position, expected, found) = (corruption.position, corruption.expected, corruption.found);
+    let position = corruption.position;
+    let expected = corruption.expected;
+    let found = corruption.found;
     visitor(InspectItem::Corruption { position, expected, found, next_valid: None })?;
     inspect_other(file, name, visitor)
 }
@@ -184,7 +186,8 @@ fn inspect_segment(
 }
 
 fn inspect_frame(cursor: &mut FrameCursor<'_>, frame: CheckedFrame, visitor: Visitor<'_>) -> Result<()> {
-    let (position, header) = (frame.position, frame.header);
+    let position = frame.position;
+    let header = frame.header;
     let content = cursor.content(&frame)?;
     let (table, _) = header.split(content);
     let record_bytes = frame::entries(table).map(|entry| entry.len).collect();
@@ -233,7 +236,8 @@ const PREVIEW_BYTES: usize = 64;
 
 fn inspect_other(file: &dyn StorageFile, name: &str, visitor: Visitor<'_>) -> Result<()> {
     let size = file_ops::size(file, name)?;
-    let (mut preview, mut written) = (String::new(), 0);
+    let mut preview = String::new();
+    let mut written = 0;
     file_ops::read_chunks(file, name, 0, size.max(DATA_START), |bytes, offset| {
         if offset == 0 {
             preview = bytes.get(..PREVIEW_BYTES).unwrap_or(bytes).escape_ascii().to_string();

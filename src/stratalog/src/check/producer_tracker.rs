@@ -28,7 +28,8 @@ impl ProducerTracker {
 
     /// Adds a producer's next batch, which is `damaged` if some of its records are lost.
     pub(super) fn add(&mut self, entry: ProducerEntry, damaged: bool) {
-        let (producer, sequence) = (entry.id.producer, entry.id.sequence);
+        let producer = entry.id.producer;
+        let sequence = entry.id.sequence;
         let previous = self.last_batches.insert(producer, entry);
         let (last_sequence, last_seq) = previous.map_or((0, 0), |last| (last.id.sequence, last.first_seq));
         if sequence == 1 && entry.first_seq > last_seq {

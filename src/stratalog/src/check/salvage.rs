@@ -146,12 +146,14 @@ fn stream_losses(
     for ((stream, name), from, to) in controls.reset_cursors() {
         reset.entry(stream).or_default().push(ResetCursor { name, from: SeqId(from.seq), to: SeqId(to.seq) });
     }
-    let (state, mut names) = (&controls.state, controls.state.attributes().names());
+    let state = &controls.state;
+    let mut names = controls.state.attributes().names();
     let mut ids: BTreeSet<StreamId> = streams.all().into_iter().map(|(id, _)| id).collect();
     ids.extend(names.keys().chain(reset.keys()).chain(controls.lost.keys()));
     let is_old = |loss| is_copy && loss == Loss::Earlier;
     let losses = ids.into_iter().filter_map(|id| {
-        let (stream, name) = (streams.find(&id).unwrap_or(StreamState::EMPTY), names.remove(&id));
+        let stream = streams.find(&id).unwrap_or(StreamState::EMPTY);
+        let name = names.remove(&id);
         let change_end = controls.lost.get(&id).copied();
         let exists = name.is_some() || !state.purged.is_deleted(&id, stream);
         let may_lack_change = exists && (change_end.is_some() || controls.unknown_end > 0);

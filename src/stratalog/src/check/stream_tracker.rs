@@ -135,7 +135,8 @@ impl StreamTracker {
         let expected = previous.map_or(1, |state| state.next_log_offset);
         let last_seq = previous.map_or(0, |state| state.last_seq);
         let has_recent_gap = |ranges: &[Gap]| ranges.last().is_some_and(|range| range.first > last_seq);
-        let (lost, freed) = (has_recent_gap(&self.lost), has_recent_gap(&self.freed));
+        let lost = has_recent_gap(&self.lost);
+        let freed = has_recent_gap(&self.freed);
         let purged = if freed { self.start_offsets.get(&header.stream).copied().unwrap_or(0) } else { 0 };
         // Every record uses a SeqId, so a log offset can never exceed its SeqId.
         let missing = offset > expected && offset <= header.first_seq;

@@ -98,7 +98,8 @@ mod tests {
     fn round_trips_and_detects_corruption() {
         let interval = Interval { last_seq: 9, start: -1, end: 2, clock_offset: -3, downtime: 8 };
         let ages = Ages { elapsed: 4, uptime: 5, unix_micros: 6, intervals: vec![interval; 2] };
-        let (id, other) = (LogId([7; 16]), LogId([8; 16]));
+        let id = LogId([7; 16]);
+        let other = LogId([8; 16]);
         assert_eq!(Ages::decode(&ages.encode(id), other), None);
         assert_detects_corruption(&ages.encode(id), |bytes| Ages::decode(bytes, id).is_some());
         assert_eq!(Ages::decode(&ages.encode(id), id), Some(ages));

@@ -87,7 +87,8 @@ impl StreamState {
 
     /// Returns the state of a stream that consists of one batch.
     pub(crate) fn of_batch(header: &FrameHeader) -> StreamState {
-        let (first_seq, last_seq) = (header.first_seq, header.next_seq() - 1);
+        let first_seq = header.first_seq;
+        let last_seq = header.next_seq() - 1;
         StreamState { next_log_offset: header.next_log_offset(), first_seq, last_seq }
     }
 
@@ -545,7 +546,8 @@ mod tests {
             let bytes = encode(&CheckpointHeader { clean, ..header }, bases, &contents);
             Checkpoint::decode(&Bytes::from(bytes)).is_ok()
         };
-        let (bases, valid_state) = ([1, 40].as_slice(), stream(5, 1, 50));
+        let bases = [1, 40].as_slice();
+        let valid_state = stream(5, 1, 50);
         assert!(
             decodes(bases, valid_state, purge(50, 4), true)
                 && decodes(bases, valid_state, purge(60, 14), false)

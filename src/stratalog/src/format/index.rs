@@ -116,11 +116,13 @@ impl Entries<'_> {
             return Some((high, None));
         }
         // Invariant: `low.delta <= delta < high.delta`, where `low` is at index `first` and `high` at `end`.
-        let (mut first, mut end) = (0, self.len() - 1);
+        let mut first = 0;
+        let mut end = self.len() - 1;
         let mut steps = 0;
         while end - first > 1 {
             let middle = if steps < MAX_INTERPOLATION_STEPS {
-                let (distance, span) = (delta - low.delta, high.delta - low.delta);
+                let distance = delta - low.delta;
+                let span = high.delta - low.delta;
                 first + (distance.saturating_mul((end - first) as u64) / span) as usize
             } else {
                 first + (end - first) / 2
@@ -213,8 +215,9 @@ pub(crate) struct Index {
 
 /// Returns the file size declared by the header.
 pub(super) fn declared_file_size(header: &[u8]) -> Option<u64> {
-    let (entries, streams, frames) =
-        (EntryCount::try_get(header)?, Streams::try_get(header)?, Frames::try_get(header)?);
+    let entries = EntryCount::try_get(header)?;
+    let streams = Streams::try_get(header)?;
+    let frames = Frames::try_get(header)?;
     let tables =
         (u64::from(entries) + u64::from(frames)) * ENTRY_BYTES as u64 + u64::from(streams) * RUN_BYTES as u64;
     Some(HEADER_BYTES as u64 + tables)
@@ -230,11 +233,9 @@ impl Index {
             data_end: DataEnd::get(header),
             salt: Salt::get(header),
         };
-        let (entries, streams, frames) = (
-            EntryCount::get(header) as usize * ENTRY_BYTES,
-            Streams::get(header) as usize * RUN_BYTES,
-            Frames::get(header) as usize * ENTRY_BYTES,
-        );
+        let entries = EntryCount::get(header) as usize * ENTRY_BYTES;
+        let streams = Streams::get(header) as usize * RUN_BYTES;
+        let frames = Frames::get(header) as usize * ENTRY_BYTES;
         if entries + streams + frames != body.len() {
             let expected = format!("{} bytes of entries", entries + streams + frames);
             return Err(FormatError::new(EntryCount::AT as u64, expected, body.len().to_string()).into());
@@ -258,7 +259,8 @@ impl Index {
         if !self.entries().is_ascending() {
             return fail(0, "ascending index entries");
         }
-        let (mut last, mut frames) = (None, 0);
+        let mut last = None;
+        let mut frames = 0;
         for (i, raw) in self.stream_entries().iter().enumerate() {
             let offset = self.entries.len() + i * RUN_BYTES;
             let id = RunStream::get(raw);
@@ -312,7 +314,8 @@ mod tests {
     fn sample() -> Vec<u8> {
         let identity = Identity { log_id: LogId([1; 16]), base: 100, end: 140, data_end: 9000, salt: 5 };
         let entry = |delta, position| IndexEntry::new(delta, position).encode();
-        let (first, second) = ([entry(0, 4096), entry(5, 6000)], [entry(0, 8192)]);
+        let first = [entry(0, 4096), entry(5, 6000)];
+        let second = [entry(0, 8192)];
         let runs = [
             Run { stream: StreamId([1; 16]), first_log_offset: 7, frames: Entries(&first) },
             Run { stream: StreamId([9; 16]), first_log_offset: 1, frames: Entries(&second) },

@@ -127,7 +127,8 @@ fn check_header<const N: usize>(bytes: &[u8], magic: [u8; 8]) -> Result<(&[u8; N
         let quote = |magic: [u8; 8]| format!("{:?}", String::from_utf8_lossy(&magic));
         return fail(Magic::AT, quote(magic), quote(found_magic));
     }
-    let (stored, version) = (Checksum::get(header), Version::get(header));
+    let stored = Checksum::get(header);
+    let version = Version::get(header);
     let computed = file_checksum(FORMAT_VERSION, bytes);
     match (version, stored == computed) {
         (FORMAT_VERSION, true) => Ok((header, body)),

@@ -61,7 +61,8 @@ impl OriginFile {
         if last_seq > SeqId::MAX.0 {
             return Err(FormatError::new(LastSeq::AT as u64, "a SeqId", last_seq.to_string()).into());
         }
-        let (source, copy_id) = (HeaderLogId::get(header), CopyId::get(header));
+        let source = HeaderLogId::get(header);
+        let copy_id = CopyId::get(header);
         Ok(OriginFile { source, copy_id, last_seq, unix_micros: UnixMicros::get(header) })
     }
 }

@@ -223,7 +223,8 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
 /// Stores the consumed position in the subscription's cursor, if an update is pending.
 fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
     let (Some(seq_id), Some(name)) = (task.pending_cursor, subscription.cursor()) else { return Ok(()) };
-    let (feed, stream) = (&state.feed, subscription.stream);
+    let feed = &state.feed;
+    let stream = subscription.stream;
     let describe =
         |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
     match feed.store_position(stream, name, seq_id, task.generation) {

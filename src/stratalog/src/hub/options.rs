@@ -428,7 +428,8 @@ impl RetryPolicy {
         if self.max_attempts == Some(0) {
             return Err(Error::out_of_range("max_attempts", "at least 1, or None for no limit", 0));
         }
-        let (initial, max) = (self.initial_backoff, self.max_backoff);
+        let initial = self.initial_backoff;
+        let max = self.max_backoff;
         if initial > max {
             let expected = format_args!("at most max_backoff, {max:?}");
             return Err(Error::out_of_range("initial_backoff", expected, format_args!("{initial:?}")));

@@ -505,7 +505,8 @@ impl Scheduler {
 
     /// Blocks until the subscription is no longer running, unless that would deadlock.
     pub(super) fn wait_until_stopped(&self, subscription: &Subscription) {
-        let (key, current) = (subscription.key, thread::current().id());
+        let key = subscription.key;
+        let current = thread::current().id();
         let mut state = self.state.lock();
         if !state.would_deadlock(current, key) {
             state.waits_for.insert(current, key);

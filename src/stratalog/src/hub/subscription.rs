@@ -434,7 +434,8 @@ impl Subscription {
 
     /// Returns the log offset at `seq_id` and the number of records that remain in the range.
     fn lag(&self, feed: &dyn Feed, offset: Option<LogOffset>, seq_id: SeqId) -> (LogOffset, u64) {
-        let (stream, end) = (self.stream, self.options.end);
+        let stream = self.stream;
+        let end = self.options.end;
         let (last_seq_id, last) = feed.fetch_newest(stream).ok().flatten().unwrap_or_default();
         if last_seq_id <= seq_id || end.is_some_and(|end| end <= seq_id) {
             return (offset.unwrap_or(last), 0);

@@ -199,7 +199,8 @@ impl Admin<'_> {
             }
             cursor.as_deref().map_or(Ok(()), check_cursor_name)?;
         }
-        let (mut starts, mut nonempty) = (starts.into_iter().peekable(), Vec::new());
+        let mut starts = starts.into_iter().peekable();
+        let mut nonempty = Vec::new();
         while starts.peek().is_some() {
             nonempty.extend(backend.continue_all(&starts.by_ref().take(CONTINUE_CHUNK).collect())?);
         }

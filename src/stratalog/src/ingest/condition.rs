@@ -82,7 +82,8 @@ fn scan(
         }
         let start = next;
         for record in page {
-            let (log_offset, seq_id) = (record.log_offset, record.seq_id);
+            let log_offset = record.log_offset;
+            let seq_id = record.seq_id;
             let view = RecordView::decode(record.payload).map_err(|error| {
                 LogError::Invalid(format!(
                     "cannot evaluate the condition: log offset {log_offset} (SeqId {seq_id}) of collection \

@@ -62,7 +62,8 @@ impl CollectionCursor {
     /// Cancellation behaves as in [`StreamCursor::advance_async`](crate::StreamCursor::advance_async).
     #[cfg(feature = "async")]
     pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
-        let (ingest, id) = (&self.collection.ingest, self.collection.id());
+        let ingest = &self.collection.ingest;
+        let id = self.collection.id();
         ingest.0.backend.check_open()?;
         Ok(crate::log::metadata::claims::advance_async(ingest.0.hub.feed.clone(), id, &self.name, to)
             .await

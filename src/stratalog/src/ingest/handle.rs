@@ -461,13 +461,15 @@ impl Ingest {
     }
 
     fn check_count(&self, count: usize) -> Result<()> {
-        let (size, limit) = (count as u64, self.max_batch_size() as u64);
+        let size = count as u64;
+        let limit = self.max_batch_size() as u64;
         if size > limit { Err(Error::BatchSize { size, limit }) } else { Ok(()) }
     }
 
     pub(super) fn check_limits(&self, batch: &Batch) -> Result<()> {
         self.check_count(batch.len())?;
-        let (size, limit) = (batch.frame_bytes() as u64, self.max_batch_bytes());
+        let size = batch.frame_bytes() as u64;
+        let limit = self.max_batch_bytes();
         if size > limit {
             return Err(LogError::Limit { resource: Resource::BatchBytes, size, limit }.into());
         }

@@ -50,7 +50,8 @@ impl InOrder {
         state.calls.insert(entry.key, Box::new(call));
         state.next_key += 1;
         Ok(poll_fn(move |context| {
-            let (_entry, mut slot) = (&entry, slot.lock());
+            let _entry = &entry;
+            let mut slot = slot.lock();
             slot.1 = Some(context.waker().clone());
             slot.0.take().map_or(Poll::Pending, |result| {
                 Poll::Ready(result.unwrap_or_else(|panic| resume_unwind(panic)))

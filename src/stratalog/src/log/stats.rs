@@ -110,7 +110,8 @@ pub struct DiskUsage {
 
 /// Implements [`Admin::disk_usage`](crate::Admin::disk_usage).
 pub(crate) fn disk_usage(store: &SegmentStore) -> Result<DiskUsage> {
-    let (storage, segments) = (store.storage(), store.segments());
+    let storage = store.storage();
+    let segments = store.segments();
     let pinned_bytes = storage.os_directory().map_or(0, storage::pinned_bytes);
     let mut usage =
         DiskUsage { log_bytes: pinned_bytes, pinned_bytes, volume: storage.space(), ..DiskUsage::default() };

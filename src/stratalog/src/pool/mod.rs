@@ -402,7 +402,8 @@ impl Threads {
     }
 
     fn run_jobs(self: &Arc<Self>) {
-        let (thread, woken) = (thread::current().id(), Arc::new(Condvar::new()));
+        let thread = thread::current().id();
+        let woken = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         while !state.assigned.contains_key(&thread) {
             self.thread_started.wait(&mut state);
@@ -442,7 +443,8 @@ impl Threads {
 
     /// Hands tasks to other threads when they are due, until the pool is closed.
     fn keep_time(self: &Arc<Self>) {
-        let (mut state, mut next_handoff) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let mut next_handoff = Instant::now();
         while !state.closed {
             for _ in 0..std::mem::take(&mut state.requested) {
                 let started = self.start_thread(&mut state, Threads::run_jobs);

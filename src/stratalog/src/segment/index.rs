@@ -131,7 +131,8 @@ pub(crate) fn search_first(
     len: usize,
     mut predicate: impl FnMut(usize) -> Result<Option<bool>>,
 ) -> Result<usize> {
-    let (mut low, mut high) = (0, len);
+    let mut low = 0;
+    let mut high = len;
     while low < high {
         let middle = low.midpoint(high);
         let mut next = middle;

@@ -239,7 +239,8 @@ impl<'a> Scanner<'a> {
 
     /// Returns the distance from `position` to the end of the last nonzero byte.
     pub(crate) fn written_bytes(&mut self, position: u64) -> Result<u64> {
-        let (mut offset, mut end) = (position, position);
+        let mut offset = position;
+        let mut end = position;
         while offset < self.data_end() {
             let bytes = self.bytes(offset, PAGE_BYTES)?;
             if bytes.is_empty() {
@@ -384,7 +385,8 @@ impl<'a> PrefixChecksums<'a> {
         let mut stored = [0; frame::CHECKSUM_BYTES];
         self.read(&mut stored, position)?;
         let covered = position + stored.len() as u64;
-        let (before, after) = (self.checksum_to(covered)?, self.checksum_to(position + len)?);
+        let before = self.checksum_to(covered)?;
+        let after = self.checksum_to(position + len)?;
         let len = position + len - covered;
         let table = after ^ frame::shift_checksum(before, len);
         let seed = frame::seed(self.salt, position);

@@ -97,7 +97,8 @@ impl BatchSizes {
     /// the distance is the batch's size only if the SeqIds differ by exactly its number of records.
     pub(super) fn indexed_bytes(&self, entry: IndexEntry, records: u64) -> Option<u64> {
         let i = self.entries.binary_search_by_key(&entry.position(), |entry| entry.position()).ok()?;
-        let (current, next) = (self.entries.get(i)?, self.entries.get(i + 1)?);
+        let current = self.entries.get(i)?;
+        let next = self.entries.get(i + 1)?;
         next.position()
             .checked_sub(current.position())
             .filter(|_| next.delta.checked_sub(current.delta) == Some(records))

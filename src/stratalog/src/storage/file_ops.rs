@@ -153,7 +153,8 @@ pub(crate) fn read_chunks(
     end: u64,
     mut visit: impl FnMut(&[u8], u64) -> Result<()>,
 ) -> Result<()> {
-    let (mut memory, mut offset) = (Vec::new(), start);
+    let mut memory = Vec::new();
+    let mut offset = start;
     while offset < end {
         let range = aligned_range(&mut memory, offset, CHUNK_BYTES.min(end - offset) as usize);
         let Some(buffer) = memory.get_mut(range) else { break };

@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn locks_can_be_released_in_any_order() {
-        let (outer, inner) = (OrderedMutex::new(OUTER, 1), OrderedRwLock::new(INNER, 2));
+        let outer = OrderedMutex::new(OUTER, 1);
+        let inner = OrderedRwLock::new(INNER, 2);
         for _ in 0..2 {
             let first = outer.lock();
             let second = inner.read();
@@ -233,7 +234,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "lock order violation: acquiring `outer` while holding `inner`")]
     fn locking_out_of_order_panics() {
-        let (outer, inner) = (OrderedMutex::new(OUTER, ()), OrderedMutex::new(INNER, ()));
+        let outer = OrderedMutex::new(OUTER, ());
+        let inner = OrderedMutex::new(INNER, ());
         let _second = inner.lock();
         let _first = outer.lock();
     }
@@ -241,7 +243,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "lock order")]
     fn locking_same_rank_twice_panics() {
-        let (first, second) = (OrderedMutex::new(OUTER, ()), OrderedMutex::new(OUTER, ()));
+        let first = OrderedMutex::new(OUTER, ());
+        let second = OrderedMutex::new(OUTER, ());
         let _first = first.lock();
         let _second = second.lock();
     }
@@ -249,7 +252,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "lock order")]
     fn try_lock_records_rank() {
-        let (outer, inner) = (OrderedMutex::new(OUTER, ()), OrderedMutex::new(INNER, ()));
+        let outer = OrderedMutex::new(OUTER, ());
+        let inner = OrderedMutex::new(INNER, ());
         let second = inner.lock();
         let _first = outer.try_lock();
         drop(second);

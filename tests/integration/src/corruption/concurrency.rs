@@ -45,7 +45,8 @@ impl ListCounter {
     }
     /// Returns hooks that run the writer before and after the listings numbered `from..=up_to`.
     fn hooks(&self, log: &Log, (from, up_to): (u64, u64), timing: Timing) -> (Hook, Hook) {
-        let (counter, writer) = (Arc::clone(&self.0), log.clone());
+        let counter = Arc::clone(&self.0);
+        let writer = log.clone();
         let in_window = move |counter: &AtomicU64| (from..=up_to).contains(&counter.load(Ordering::Relaxed));
         let before = move |operation: &str, _: &str| {
             if operation == "list" && counter.load(Ordering::Relaxed) < 1_000 {
@@ -64,7 +65,8 @@ impl ListCounter {
             }
             Ok(())
         };
-        let (counter, writer) = (Arc::clone(&self.0), log.clone());
+        let counter = Arc::clone(&self.0);
+        let writer = log.clone();
         let after = move |operation: &str, _: &str| {
             if operation == "list" && in_window(&counter) && !matches!(timing, Timing::Before) {
                 churn(&writer);
@@ -149,7 +151,8 @@ fn verify_during_appends(sweep: &Sweep, options: &Options, storage: &Arc<dyn Sto
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for writer in 0..3 {
-            let (log, stop) = (&log, &stop);
+            let log = &log;
+            let stop = &stop;
             scope.spawn(move || {
                 let mut n = writer;
                 while !stop.load(Ordering::Relaxed) {

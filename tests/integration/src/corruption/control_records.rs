@@ -480,7 +480,8 @@ fn fork_survives_lost_checkpoints_and_fork_record() {
 
 #[test]
 fn corrupt_gap_record_does_not_discredit_checkpoints() {
-    let (storage, ids) = (MemoryStorage::new(), ["a", "b"].map(StreamId::named));
+    let storage = MemoryStorage::new();
+    let ids = ["a", "b"].map(StreamId::named);
     let ingest = IngestOptions::new().wrap(open(&storage).unwrap()).unwrap();
     ingest
         .admin()

@@ -31,7 +31,8 @@ fn close(log: Log) -> Vec<Record> {
 fn hard_linked_copy_of_closed_log_is_independent() {
     for recycle in [false, testkit::CAN_RECYCLE] {
         let root = tempfile::tempdir().unwrap();
-        let (original, copy) = (root.path().join("log"), root.path().join("copy"));
+        let original = root.path().join("log");
+        let copy = root.path().join("copy");
         let options = options().recycle(recycle);
         let log = options.open(&original).unwrap();
         fill(&log, 0..100);
@@ -54,7 +55,8 @@ fn hard_linked_copy_of_closed_log_is_independent() {
 #[test]
 fn truncating_torn_tail_in_copy_leaves_original_unchanged() {
     let root = tempfile::tempdir().unwrap();
-    let (original, copy) = (root.path().join("log"), root.path().join("copy"));
+    let original = root.path().join("log");
+    let copy = root.path().join("copy");
     let crashed = crashed_log();
     let last = frames(&crashed).pop().unwrap();
     flip_bit(&crashed, &last.file, 8 * last.end - 1);
@@ -78,7 +80,8 @@ fn hard_linked_copy_of_open_log_is_independent() {
     for recycle in [false, testkit::CAN_RECYCLE] {
         for copied_at in testkit::thinned([1, 10, 25, 40, 55], 3) {
             let root = tempfile::tempdir().unwrap();
-            let (original, copy) = (root.path().join("log"), root.path().join("copy"));
+            let original = root.path().join("log");
+            let copy = root.path().join("copy");
             let options = options().recycle(recycle);
             // Disable background threads so that no file is renamed during the copy.
             let log = options.clone().maintenance(Maintenance::Caller).open(&original).unwrap();
@@ -91,7 +94,8 @@ fn hard_linked_copy_of_open_log_is_independent() {
             assert_eq!(other.committed(), up_to);
             fill(&log, copied_at..100);
             fill(&other, 200..260);
-            let (in_original, in_copy) = (close(log), close(other));
+            let in_original = close(log);
+            let in_copy = close(other);
             assert_intact(&original, &options, &in_original);
             assert_intact(&copy, &options, &in_copy);
         }
@@ -156,7 +160,8 @@ fn sparse_file_is_allocated_when_recycled() {
 fn hard_linked_file_is_never_modified() {
     let dir = tempfile::tempdir().unwrap();
     let storage = DiskStorage::existing(dir.path()).unwrap();
-    let (file, copy) = (dir.path().join("a"), dir.path().join("b"));
+    let file = dir.path().join("a");
+    let copy = dir.path().join("b");
     fs::write(&file, "both").unwrap();
     fs::hard_link(&file, &copy).unwrap();
     let error = storage.open("a", Access::Write).unwrap_err();

@@ -57,7 +57,8 @@ fn log_follows_renamed_directory() {
     for durability in DURABILITIES {
         for replaced in [false, true] {
             let root = tempfile::tempdir().unwrap();
-            let (path, moved) = (root.path().join("log"), root.path().join("moved"));
+            let path = root.path().join("log");
+            let moved = root.path().join("moved");
             let log = options().durability(durability).open(&path).unwrap();
             fill(&log, 0..10);
             fs::rename(&path, &moved).unwrap();
@@ -139,7 +140,8 @@ fn rounds() -> u64 {
 
 /// Runs two producers, calls `action` after `trigger_count` appends, and stops them 150 appends later.
 fn run_load(log: &Log, trigger_count: u64, action: impl FnOnce()) -> LoadResult {
-    let (append_count, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let append_count = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let producer = |number: u64| {
         let mut load = LoadResult { acknowledged: Acknowledged::new(), failure: None };
         for n in 0.. {
@@ -209,7 +211,9 @@ fn run_rounds(round: impl Fn(&Path, &Log, u64)) {
 #[cfg_attr(windows, ignore = "Windows cannot rename the directory of an open log")]
 fn replace_directory_under_load() {
     run_rounds(|root, log, trigger_count| {
-        let (path, moved, other) = (root.join("log"), root.join("moved"), root.join("other"));
+        let path = root.join("log");
+        let moved = root.join("moved");
+        let other = root.join("other");
         let other_log = options().open(&other).unwrap();
         append(&other_log, 0);
         other_log.close().unwrap();
@@ -262,7 +266,8 @@ fn remove_lock_file_under_load() {
 fn write_to_sparse_or_reflinked_copy_under_load() {
     for flag in ["--sparse=always", "--reflink=auto"] {
         run_rounds(|root, log, trigger_count| {
-            let (path, copy) = (root.join("log"), root.join("copy"));
+            let path = root.join("log");
+            let copy = root.join("copy");
             let load = run_load(log, trigger_count, || {
                 // Files are created and removed concurrently, so `cp` may fail on some.
                 let output = Command::new("cp").args(["-r", flag]).args([&path, &copy]).output().unwrap();
@@ -288,7 +293,8 @@ fn write_to_copy(copy: &Path) {
 #[test]
 fn write_to_hard_linked_copy_under_load() {
     run_rounds(|root, log, trigger_count| {
-        let (path, copy) = (root.join("log"), root.join("copy"));
+        let path = root.join("log");
+        let copy = root.join("copy");
         let load = run_load(log, trigger_count, || {
             fs::create_dir(&copy).unwrap();
             for entry in fs::read_dir(&path).unwrap().map(Result::unwrap) {

@@ -116,7 +116,8 @@ fn swapped_segments_lose_nothing() {
     let storage = closed_log();
     let names = segments(&storage);
     let corrupt = storage.copy().unwrap();
-    let (a, b) = (read_file(&storage, &names[0]), read_file(&storage, &names[1]));
+    let a = read_file(&storage, &names[0]);
+    let b = read_file(&storage, &names[1]);
     write(&corrupt, &names[0], &b);
     write(&corrupt, &names[1], &a);
     assert_reported(&corrupt, &[&names[0], &names[1]], "swapped");
@@ -248,7 +249,8 @@ fn verify_and_repair_reject_newer_segment_version() {
 fn corrupt_or_missing_checkpoints_lose_nothing() {
     for storage in [closed_log(), crashed_log()] {
         let expected = records_in(&storage);
-        let (a, b) = ("checkpoint-0", "checkpoint-1");
+        let a = "checkpoint-0";
+        let b = "checkpoint-1";
         for (truncated, files) in [
             (true, vec![a]),
             (true, vec![b]),
@@ -332,7 +334,8 @@ fn unknown_files_are_reported_and_untouched() {
 #[cfg(unix)] // Symbolic links need privileges on Windows.
 fn symlinked_lock_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let (log, target) = (dir.path().join("log"), dir.path().join("foreign"));
+    let log = dir.path().join("log");
+    let target = dir.path().join("foreign");
     options().open(&log).unwrap().stream("s").append(stratalog::Batch::one(b"a")).unwrap();
     assert!(log.join("checkpoint-0").exists() || log.join("checkpoint-1").exists());
     std::fs::write(&target, "precious").unwrap();
@@ -392,14 +395,16 @@ fn verify_and_repair_work_on_disk() {
     log.close().unwrap();
     let frame = frames(disk.as_ref()).into_iter().nth(20).unwrap();
     flip_bit(disk.as_ref(), &frame.file, frame.records[0].start * 8);
-    let (mut last, mut steps) = (0, 0);
+    let mut last = 0;
+    let mut steps = 0;
     let report = check::verify(disk.as_ref(), &mut |progress| {
         assert!(progress.done >= last && progress.done <= progress.total, "{progress:?}");
         (last, steps) = (progress.done, steps + 1);
     })
     .unwrap();
     assert!(!report.is_clean() && steps > 3 && last == report.bytes, "{last} of {}", report.bytes);
-    let (before, other) = (testkit::files(dir.path()), tempfile::tempdir().unwrap());
+    let before = testkit::files(dir.path());
+    let other = tempfile::tempdir().unwrap();
     let target = other.path().join("repaired");
     assert_eq!(check::repair(dir.path(), &target, &mut |_| {}).unwrap().lost_records(), 1);
     #[cfg(unix)]
@@ -439,10 +444,12 @@ fn corruption_is_detected_without_indexes() {
 #[test]
 fn unreadable_file_that_the_log_does_not_need_is_left_out_of_a_repair() {
     for failing in ["open:spare", "open:00000000000000000001-4096.aside", "open:stratalog.ages"] {
-        let (log, name) = (closed_log(), failing.trim_start_matches("open:"));
+        let log = closed_log();
+        let name = failing.trim_start_matches("open:");
         let expected = records_in(&log);
         write(&log, name, b"unreadable");
-        let (storage, repaired) = (FaultyStorage::wrap(log), MemoryStorage::new());
+        let storage = FaultyStorage::wrap(log);
+        let repaired = MemoryStorage::new();
         storage.fail(failing, std::io::ErrorKind::Other);
         _ = check::repair_storage(&storage, &repaired, &mut |_| {}).unwrap();
         assert_eq!(records_in(&repaired), expected);

@@ -112,7 +112,8 @@ fn for_each_case(checkpoints: &[usize], check: impl Fn(Case<'_>)) {
         // The last frame proves that the others were durable.
         for run in thinned((1..STEPS.len()).flat_map(|end| (0..end).map(move |first| first..end)), 7) {
             for kept_bytes in [0, 64] {
-                let (storage, first) = (storage.copy().unwrap(), &frames[run.start]);
+                let storage = storage.copy().unwrap();
+                let first = &frames[run.start];
                 zero_range(&storage, &first.file, first.start + kept_bytes..frames[run.end - 1].end);
                 let mut surviving = STEPS.to_vec();
                 let lost = surviving.drain(run.start.max(checkpointed)..run.end.max(checkpointed)).collect();
@@ -156,7 +157,8 @@ fn offsets_are_reused_only_as_reported() {
         let report = repair(&case.storage).unwrap();
         let actual = next_offsets(&case.storage, &case.context);
         for n in 0..STREAMS {
-            let (actual, expected) = (actual[n as usize], case.next_offsets[n as usize]);
+            let actual = actual[n as usize];
+            let expected = case.next_offsets[n as usize];
             let loss = report.streams.iter().find(|loss| loss.id == stream(n));
             let is_reported = match loss {
                 Some(loss) => loss.possibly_lost_from == Some(actual) || loss.change_lost,

@@ -52,7 +52,8 @@ fn lost_tail_is_corruption_and_its_positions_are_rejected_after_a_repair() {
             &|storage| zero_range(storage, &name, end - 4096..end),
         ];
         for (n, fault) in faults.iter().enumerate() {
-            let (storage, context) = (intact.copy().unwrap(), format!("fault {n}, {was_closed_before}"));
+            let storage = intact.copy().unwrap();
+            let context = format!("fault {n}, {was_closed_before}");
             fault(&storage);
             let before = image(&storage);
             let follower = options().open_storage_read_only(Arc::new(storage.clone()));

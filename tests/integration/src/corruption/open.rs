@@ -242,7 +242,8 @@ fn replaced_lock_file_blocks_segments_and_checkpoints() {
 #[cfg_attr(windows, ignore = "on Windows, hard links to LOCK share one lock")]
 fn hard_linked_copy_has_independent_lock() {
     let root = tempfile::tempdir().unwrap();
-    let (original, copy) = (root.path().join("log"), root.path().join("copy"));
+    let original = root.path().join("log");
+    let copy = root.path().join("copy");
     options().open(&original).unwrap().close().unwrap();
     fs::create_dir(&copy).unwrap();
     fs::hard_link(original.join("LOCK"), copy.join("LOCK")).unwrap();

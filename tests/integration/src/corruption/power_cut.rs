@@ -57,7 +57,8 @@ fn power_cut_during_repair_leaves_a_complete_log_or_none(sweep: &Sweep) {
     let mut cuts = 0;
     for seed in sweep.sample(0..seed_count(60)) {
         let mut rng = Rng::with_seed(seed ^ 0xABCD);
-        let (storage, baseline) = (corrupt_log(seed, &mut rng), SimulatedStorage::new(seed));
+        let storage = corrupt_log(seed, &mut rng);
+        let baseline = SimulatedStorage::new(seed);
         _ = check::repair_storage(&storage, &baseline, &mut |_| {}).unwrap();
         let calls = baseline.calls();
         let expected = scan_log(&open(&baseline.after_power_cut(Survives::Nothing, seed)).unwrap()).records;

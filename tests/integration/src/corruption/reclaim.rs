@@ -12,7 +12,8 @@ use super::support::{append_records, open, read_all, remove_checkpoints, repair,
 /// A merged segment overlaps its source segments if a crash prevented their removal.
 #[test]
 fn freed_merged_segment_does_not_supersede_its_sources() {
-    let (disk, failed_removals) = (Arc::new(MemoryStorage::new()), Arc::new(AtomicU64::new(0)));
+    let disk = Arc::new(MemoryStorage::new());
+    let failed_removals = Arc::new(AtomicU64::new(0));
     let open_log = || {
         let failed_removals = Arc::clone(&failed_removals);
         let earlier_failures = failed_removals.load(Ordering::SeqCst);

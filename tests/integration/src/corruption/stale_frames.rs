@@ -27,10 +27,12 @@ fn crashed_log(seed: u64, batches: u64) -> SimulatedStorage {
 #[test]
 fn frame_with_different_salt_is_ignored() {
     for batches in 1..4 {
-        let (storage, other) = (crashed_log(1, batches), crashed_log(2, batches + 2));
+        let storage = crashed_log(1, batches);
+        let other = crashed_log(2, batches + 2);
         let name = segments(&storage).pop().unwrap();
         assert_eq!(segments(&other), std::slice::from_ref(&name));
-        let (log_frames, other_frames) = (frames(&storage), frames(&other));
+        let log_frames = frames(&storage);
+        let other_frames = frames(&other);
         let end = log_frames.last().unwrap().end;
         // The other log's next frames have exactly the position and SeqIds that this log expects.
         assert_eq!(end, other_frames[batches as usize].start);
@@ -52,7 +54,8 @@ fn frame_with_different_salt_is_ignored() {
 #[test]
 fn torn_tail_truncation_survives_power_cut() {
     let storage = crashed_log(1, 3);
-    let (name, last) = (segments(&storage).pop().unwrap(), frames(&storage).pop().unwrap());
+    let name = segments(&storage).pop().unwrap();
+    let last = frames(&storage).pop().unwrap();
     let file = storage.open(&name, Access::Write).unwrap();
     file.write_at(&[0xff; 8], last.end - 8).unwrap();
     file.sync().unwrap();
@@ -76,11 +79,13 @@ fn torn_tail_is_truncated_after_interrupted_recovery() {
         }
     }
     let disk = disk.after_kill();
-    let (name, torn) = (segments(&disk).pop().unwrap(), frames(&disk)[5].clone());
+    let name = segments(&disk).pop().unwrap();
+    let torn = frames(&disk)[5].clone();
     disk.open(&name, Access::Write).unwrap().write_at(&[0xff; 8], torn.end - 8).unwrap();
 
     for fault in ["set_len", "sync"] {
-        let (disk, target) = (disk.after_kill(), name.clone());
+        let disk = disk.after_kill();
+        let target = name.clone();
         let before = move |operation: &str, file: &str| match (operation, file) {
             (operation, file) if operation == fault && file == target => {
                 Err(io::Error::other("injected failure"))

@@ -198,7 +198,8 @@ pub(super) fn frames(storage: &dyn Storage) -> Vec<FrameSpan> {
                 position += u64::from(*len).next_multiple_of(8);
                 start..position
             });
-            let (start, first) = (info.position, info.header.first_seq);
+            let start = info.position;
+            let first = info.header.first_seq;
             let records = records.collect();
             let seq_ids = first..first + count;
             frames.push(FrameSpan {

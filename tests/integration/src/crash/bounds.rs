@@ -27,7 +27,8 @@ fn recovery_rewrites_at_most_two_checkpoint_intervals() {
         let log = open(&options, &storage);
         let mut most = 0;
         for n in 1..=500 {
-            let (stream, batch) = (log.stream(stream(0)), batch(n, 1, RECORD_BYTES));
+            let stream = log.stream(stream(0));
+            let batch = batch(n, 1, RECORD_BYTES);
             if is_submitted { stream.submit(batch).unwrap().wait() } else { stream.append(batch) }.unwrap();
             if n % 23 == 0 {
                 let recovered = open(&options, &storage.after_kill());
@@ -57,7 +58,8 @@ fn background_sync_starts_before_the_limit() {
 
 #[test]
 fn recovery_does_not_read_preallocated_space() {
-    let (options, storage) = (Options::new().maintenance(Maintenance::Caller), SimulatedStorage::new(1));
+    let options = Options::new().maintenance(Maintenance::Caller);
+    let storage = SimulatedStorage::new(1);
     let log = open(&options, &storage);
     // Each segment is four times as large as the last, and each of these batches needs a new one.
     for bytes in [100, 900 << 10, 3_500 << 10, 2 << 20] {

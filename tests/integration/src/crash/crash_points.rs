@@ -269,8 +269,8 @@ fn run(program: &[Step], call: u64) -> Run {
             Step::Compact => drop(log.compact(&CompactOptions::new()).unwrap()),
             Step::Fork(from, to, first) => {
                 log.stream(stream(from.into())).fork(stream(to.into()), LogOffset(first)).unwrap();
-                let (last_offset, cursor) =
-                    (state.last_offset.get(&from).copied(), state.cursors.get(&from).copied());
+                let last_offset = state.last_offset.get(&from).copied();
+                let cursor = state.cursors.get(&from).copied();
                 let shared = state.records.iter().filter(|((n, _), _)| *n == from);
                 let shared: Vec<_> =
                     shared.map(|((_, offset), record)| ((to, *offset), record.clone())).collect();
@@ -444,7 +444,10 @@ sampled_tests!(merge_across_freed_ranges_is_atomic, sample = super::sample_strid
 /// Cuts the power at one in `stride` calls. A full sweep must exceed `min_coverage`: the number of crash
 /// points, distinct disk images and interrupted recoveries.
 fn check_program(program: &[Step], stride: usize, min_coverage: [u64; 3]) {
-    let (mut points, mut sampled, mut cases, mut duplicates) = (0usize, 0, 0u64, 0u64);
+    let mut points = 0usize;
+    let mut sampled = 0;
+    let mut cases = 0u64;
+    let mut duplicates = 0u64;
     let mut recoveries = 0;
     let mut steps_cut = BTreeSet::new();
     for call in (1..).step_by(stride) {

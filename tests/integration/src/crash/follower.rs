@@ -55,7 +55,8 @@ fn opens_during_segment_roll_and_checkpoint() {
     writer.stream(stream(1)).append(batch(0, 1, 1_000)).unwrap();
     writer.checkpoint().unwrap();
     writer.checkpoint().unwrap();
-    let (hook_log, done) = (writer.clone(), AtomicBool::new(false));
+    let hook_log = writer.clone();
+    let done = AtomicBool::new(false);
     let after: Hook = Arc::new(move |operation, _| {
         if operation == "list" && !done.swap(true, Ordering::SeqCst) {
             for n in 0..20 {

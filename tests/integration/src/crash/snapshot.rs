@@ -56,7 +56,8 @@ fn is_complete(image: &SimulatedStorage, records: &[Record], context: &str) -> b
 fn power_cut_leaves_a_complete_or_rejected_copy() {
     let log = populated_log(&SimulatedStorage::new(1), Durability::Sync);
     let records = read_all(&log);
-    let (mut complete, mut unfinished) = (0, 0);
+    let mut complete = 0;
+    let mut unfinished = 0;
     for call in 1.. {
         let target = SimulatedStorage::new(call);
         target.write_back([0, 40][call as usize % 2]);

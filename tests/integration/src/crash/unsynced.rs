@@ -38,7 +38,8 @@ fn recovered_records_are_durable_after_a_failed_recovery() {
 #[test]
 fn failed_writeback_is_never_acknowledged() {
     let options = unsynced_options().durability(Durability::Sync).segment_bytes(4 << 20);
-    let (large, mut failed_writebacks) = (batch(0, 3, 400 << 10), 0);
+    let large = batch(0, 3, 400 << 10);
+    let mut failed_writebacks = 0;
     for call in 1.. {
         let storage = SimulatedStorage::new(call);
         let failed = Arc::new(AtomicBool::new(false));

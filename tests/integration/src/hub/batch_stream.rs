@@ -42,8 +42,8 @@ async fn yields_stored_then_live_records_and_ends_with_its_range() {
 async fn ends_after_an_error() {
     let log = memory_log();
     let last = fill(&log, stream(1), 10);
-    let (mut purged, mut closed) =
-        (from_start(&log, PullOptions::new()), from_start(&log, PullOptions::new()));
+    let mut purged = from_start(&log, PullOptions::new());
+    let mut closed = from_start(&log, PullOptions::new());
     assert_eq!(next(&mut closed).await.unwrap().unwrap().len(), 10);
     log.stream(stream(1)).purge(SeqId(last.0 - 1)).unwrap();
     assert!(matches!(next(&mut purged).await, Err(Error::Purged { .. })));
@@ -74,7 +74,8 @@ async fn cancelled_reads_lose_no_records() {
 
 #[tokio::test]
 async fn cursor_update_does_not_block_and_survives_cancellation() {
-    let (gate, storage) = (Gate::default(), MemoryStorage::new());
+    let gate = Gate::default();
+    let storage = MemoryStorage::new();
     let log = Options::new().open_storage(gate.before("sync", &storage)).unwrap();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
 

@@ -23,7 +23,8 @@ fn thread_limit_of_the_log_applies_to_collections() {
     let ingest = ingest(&log_with_threads(1).unwrap());
     let entered = Arc::new(AtomicU64::new(0));
     let subscribe = |_| {
-        let (entered, (release, released)) = (Arc::clone(&entered), mpsc::channel::<()>());
+        let entered = Arc::clone(&entered);
+        let (release, released) = mpsc::channel::<()>();
         let subscription = ingest.collection("c").subscribe(Start::Now, move |_| {
             entered.fetch_add(1, Ordering::SeqCst);
             let _ = released.recv();
@@ -58,7 +59,8 @@ fn closing_the_log_waits_for_a_collections_callback_and_stores_its_cursor() {
     let directory = tempfile::tempdir().unwrap();
     let ingest = Ingest::open(directory.path()).unwrap();
     ingest.collection("c").append(&records(3)).unwrap();
-    let ((entered_tx, entered), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let (entered_tx, entered) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
     let subscription = ingest.collection("c").subscribe(advancing(), move |_| {
         entered_tx.send(())?;
         Ok(released.recv()?)
@@ -83,7 +85,8 @@ fn forced_close_does_not_wait_for_a_callback_or_store_its_cursor() {
     let directory = tempfile::tempdir().unwrap();
     let ingest = Ingest::open(directory.path()).unwrap();
     ingest.collection("c").append(&records(3)).unwrap();
-    let ((entered_tx, entered), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let (entered_tx, entered) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
     let subscription = ingest.collection("c").subscribe(advancing(), move |_| {
         entered_tx.send(())?;
         Ok(released.recv_timeout(TIMEOUT)?)

@@ -106,7 +106,8 @@ fn purging_unconsumed_records_stops_subscription() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 6, 20)).unwrap();
     let overtaken = Arc::new(AtomicBool::new(false));
-    let (log_clone, purged) = (log.clone(), Arc::clone(&overtaken));
+    let log_clone = log.clone();
+    let purged = Arc::clone(&overtaken);
     let subscription = log
         .stream(stream(1))
         .subscribe(from_start().max_batch_records(2), move |_| {

@@ -31,7 +31,8 @@ fn append(log: &Log, count: u64) {
 /// every record that is appended after the restart.
 fn assert_resumes(consume: impl Fn(&Log, &SimulatedStorage) -> SeqId) {
     for durability in DURABILITIES {
-        let (storage, options) = (SimulatedStorage::new(1), manual_options().durability(durability));
+        let storage = SimulatedStorage::new(1);
+        let options = manual_options().durability(durability);
         let log = open(&options, &storage);
         append(&log, 2);
         log.sync().unwrap();

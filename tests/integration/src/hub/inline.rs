@@ -65,7 +65,8 @@ fn concurrent_appends_and_submits_are_delivered() {
         let log = memory_log();
         let calls = record_calls(&log, inline());
         let start = Arc::new(Barrier::new(2));
-        let (producer, barrier) = (log.clone(), Arc::clone(&start));
+        let producer = log.clone();
+        let barrier = Arc::clone(&start);
         let other = thread::spawn(move || {
             barrier.wait();
             for n in 0..20 {
@@ -88,7 +89,8 @@ fn concurrent_appends_and_submits_are_delivered() {
 #[test]
 fn failed_append_does_not_lose_suppressed_wakeup() {
     let gate = Gate::default();
-    let (write_gate, writes) = (gate.clone(), Arc::new(AtomicU64::new(u64::MAX / 2)));
+    let write_gate = gate.clone();
+    let writes = Arc::new(AtomicU64::new(u64::MAX / 2));
     let counter = Arc::clone(&writes);
     let before: Hook = Arc::new(move |operation, name| {
         if operation != "write" || !name.starts_with("spare") {
@@ -126,7 +128,9 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
     let barrier = Arc::new(Barrier::new(2));
     let consumed = Arc::new(AtomicU64::new(0));
     for (source, other) in [(1, 2), (2, 1)] {
-        let (log_clone, barrier, consumed) = (log.clone(), Arc::clone(&barrier), Arc::clone(&consumed));
+        let log_clone = log.clone();
+        let barrier = Arc::clone(&barrier);
+        let consumed = Arc::clone(&consumed);
         let mut first = true;
         log.stream(stream(source))
             .subscribe(inline(), move |records| {

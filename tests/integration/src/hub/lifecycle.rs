@@ -67,7 +67,8 @@ fn close_from_callback_does_not_deadlock() {
         let log = memory_log();
         let (tx, rx) = mpsc::channel();
         for _ in 0..3 {
-            let (log_clone, tx) = (log.clone(), tx.clone());
+            let log_clone = log.clone();
+            let tx = tx.clone();
             let options = SubscribeOptions::new().delivery(delivery);
             log.stream(stream(1))
                 .subscribe(options, move |_| {
@@ -173,7 +174,9 @@ fn unsubscribe_cycle_does_not_deadlock() {
     let barrier = Arc::new(Barrier::new(N));
     let (tx, rx) = mpsc::channel();
     for k in 0..N {
-        let (ingest, barrier, tx) = (ingest(&log), Arc::clone(&barrier), tx.clone());
+        let ingest = ingest(&log);
+        let barrier = Arc::clone(&barrier);
+        let tx = tx.clone();
         log.stream(stream(1))
             .subscribe(SubscribeOptions::new().id(format!("{k}")), move |_| {
                 barrier.wait();

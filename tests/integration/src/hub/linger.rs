@@ -88,7 +88,8 @@ fn wait_ends_on_timeout_failure_or_close() {
 #[test]
 fn callback_cannot_wait_for_itself() {
     let log = memory_log();
-    let ((tx, rx), inner) = (mpsc::channel(), ingest(&log));
+    let (tx, rx) = mpsc::channel();
+    let inner = ingest(&log);
     log.stream(stream(1))
         .subscribe(from_start().id("self"), move |_| {
             ignore_disconnect(tx.send(inner.wait_for(&"self".into(), SeqId(1), None)))

@@ -108,8 +108,8 @@ fn batches_are_as_large_as_each_consumers_limits_allow() {
     let mut random = fastrand::Rng::with_seed(1);
     let mut consumers = Vec::new();
     for _ in 0..CONSUMERS {
-        let (records, bytes) =
-            ([1, 7, 1_024, 6_000][random.usize(..4)], [1, 500, 4 << 20][random.usize(..3)]);
+        let records = [1, 7, 1_024, 6_000][random.usize(..4)];
+        let bytes = [1, 500, 4 << 20][random.usize(..3)];
         let end = stratalog::SeqId(if random.bool() { u64::MAX } else { random.u64(1..500) });
         let options =
             PullOptions::new().start(Start::Oldest).max_batch_records(records).max_batch_bytes(bytes);

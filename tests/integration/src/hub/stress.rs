@@ -95,7 +95,8 @@ fn run_session(log: &Log, rng: &mut Rng) -> Session {
     let description = format!("{options:?}");
     let seen = Arc::new(Mutex::new(Vec::new()));
     let active = Arc::new(AtomicU64::new(0));
-    let (sink, active_clone) = (Arc::clone(&seen), Arc::clone(&active));
+    let sink = Arc::clone(&seen);
+    let active_clone = Arc::clone(&active);
     let mut fault_rng = Rng::with_seed(rng.u64(..u64::MAX));
     let inject_faults = rng.u64(..3) == 0;
     let subscription = match log.stream(stream).subscribe(options, move |records| {
@@ -165,10 +166,13 @@ fn run_with_deadline(seconds: u64, run: impl FnOnce() + Send + 'static) {
 }
 
 fn run_stress(log: &Log, seed: u64) {
-    let (model, stop) = (Arc::new(Model::default()), Arc::new(AtomicBool::new(false)));
+    let model = Arc::new(Model::default());
+    let stop = Arc::new(AtomicBool::new(false));
     let producers: Vec<_> = (0..8)
         .map(|k| {
-            let (log, model, stop) = (log.clone(), Arc::clone(&model), Arc::clone(&stop));
+            let log = log.clone();
+            let model = Arc::clone(&model);
+            let stop = Arc::clone(&stop);
             thread::spawn(move || produce(&log, &model, &stop, seed * 100 + k))
         })
         .collect();
@@ -191,7 +195,8 @@ fn run_stress(log: &Log, seed: u64) {
     let sessions: Vec<Session> = subscribers.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
     stop.store(true, Ordering::Relaxed);
     producers.into_iter().for_each(|producer| producer.join().unwrap());
-    let (mut delivered, model) = (0, model.sorted());
+    let mut delivered = 0;
+    let model = model.sorted();
     for session in &sessions {
         let expected = range(&model[&session.stream], session.after, session.up_to);
         assert_eq!(session.seen, expected, "seed {seed}, stream {}, {}", session.stream, session.description);

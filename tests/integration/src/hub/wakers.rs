@@ -53,7 +53,8 @@ fn assert_returns_in_waker(call: fn(Log, Subscription)) {
         log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         entered_rx.recv_timeout(TIMEOUT).unwrap();
         let mut pull = log.stream(stream(2)).pull(PullOptions::new()).unwrap();
-        let ((tx, rx), handle) = (mpsc::channel(), log.clone());
+        let (tx, rx) = mpsc::channel();
+        let handle = log.clone();
         let waker = waker(move || {
             call(handle, subscription);
             tx.send(()).unwrap();

@@ -18,7 +18,8 @@ fn long_backfill_yields_worker() {
         log.stream(stream(1)).append(batch(n * 1_000, 1_000, 20)).unwrap();
     }
     let consumed = Arc::new(AtomicU64::new(0));
-    let (counter, (started_tx, started_rx)) = (Arc::clone(&consumed), mpsc::channel());
+    let counter = Arc::clone(&consumed);
+    let (started_tx, started_rx) = mpsc::channel();
     let options = from_start().max_batch_records(10);
     log.stream(stream(1))
         .subscribe(options, move |records| {
@@ -72,7 +73,8 @@ const SPAWN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Blocks `count` subscriptions to stream 1 in their callbacks until the returned senders are dropped.
 fn block_workers(log: &Log, count: usize) -> (Receiver<()>, Vec<Subscription>, Vec<Sender<()>>) {
     let (entered_tx, entered_rx) = mpsc::channel();
-    let (mut release, mut subscriptions) = (Vec::new(), Vec::new());
+    let mut release = Vec::new();
+    let mut subscriptions = Vec::new();
     for _ in 0..count {
         let entered_tx = entered_tx.clone();
         let (sender, release_rx) = mpsc::channel::<()>();

@@ -59,9 +59,12 @@ fn idempotent_producer_writes_exactly_once_across_crashes() {
         let storage = SimulatedStorage::new(seed);
         let ingest = open(&storage);
         let consumed = consume(&ingest, delivery);
-        let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+        let acknowledged = Arc::new(AtomicU64::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
         let producer = thread::spawn({
-            let (ingest, acknowledged, stop) = (ingest.clone(), acknowledged.clone(), stop.clone());
+            let ingest = ingest.clone();
+            let acknowledged = acknowledged.clone();
+            let stop = stop.clone();
             move || {
                 for sequence in 1.. {
                     submit(&ingest, sequence);
@@ -74,7 +77,8 @@ fn idempotent_producer_writes_exactly_once_across_crashes() {
             }
         });
         let other_producer = thread::spawn({
-            let (ingest, stop) = (ingest.clone(), stop.clone());
+            let ingest = ingest.clone();
+            let stop = stop.clone();
             move || {
                 while !stop.load(Ordering::SeqCst) {
                     ingest.submit_embedding(OTHER, &OperationRecord::delete("x")).unwrap();

@@ -132,7 +132,8 @@ impl FaultyBackend {
     /// Completes `pending` from a thread that holds the submit lock.
     fn wake_under_lock(&self, pending: PendingSubmit) -> PendingSubmit {
         let outcome = Arc::new(Mutex::new((None, None::<Waker>)));
-        let (slot, submit_lock) = (Arc::clone(&outcome), Arc::clone(&self.submit_lock));
+        let slot = Arc::clone(&outcome);
+        let submit_lock = Arc::clone(&self.submit_lock);
         thread::spawn(move || {
             let appended = pending.wait();
             let _guard = submit_lock.lock();
@@ -327,7 +328,8 @@ impl Interceptor for FaultyBackend {
             return Ok(());
         }
         if self.has(Fault::UnsubscribeDoesNotWait) {
-            let (inner, id) = (self.inner.clone(), id.clone());
+            let inner = self.inner.clone();
+            let id = id.clone();
             thread::spawn(move || inner.unsubscribe(&id));
             return Ok(());
         }
@@ -335,7 +337,8 @@ impl Interceptor for FaultyBackend {
     }
 
     fn pull(&self, collection: StreamId, options: PullOptions) -> Result<Pull> {
-        let (options, newest) = (options.clone(), self.inner.log().unwrap().committed());
+        let options = options.clone();
+        let newest = self.inner.log().unwrap().committed();
         self.inner.collection(collection).pull(if self.has(Fault::PullEndsAtNewest) {
             options.end(newest)
         } else {

@@ -148,7 +148,8 @@ fn dropping_last_handle_closes_log() {
 fn callback_can_close_log() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         let ingest = in_memory();
-        let (handle, (tx, rx)) = (ingest.clone(), mpsc::channel());
+        let handle = ingest.clone();
+        let (tx, rx) = mpsc::channel();
         let consume = move |_: &[LogRecord]| {
             tx.send(handle.close())?;
             Ok(())

@@ -52,7 +52,8 @@ fn range_reads() {
     let records = read_all(&log);
     let collect = |reader: stratalog::Result<Reader>| reader.unwrap().map(Result::unwrap).collect::<Vec<_>>();
     for (from, to) in [(1, 1001), (3, 4), (500, 777), (999, 1001), (1001, 1010), (7, 7)] {
-        let (seq_ids, offsets) = (SeqId(from)..SeqId(to), LogOffset(from)..LogOffset(to));
+        let seq_ids = SeqId(from)..SeqId(to);
+        let offsets = LogOffset(from)..LogOffset(to);
         let mut expected = records.clone();
         expected.retain(|record| seq_ids.contains(&record.seq_id));
         assert_eq!(collect(log.reader(seq_ids.clone())), expected, "{from}..{to}");

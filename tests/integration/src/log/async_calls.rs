@@ -88,7 +88,8 @@ fn nothing_blocks_while_a_blocking_append_is_frozen() {
         gate.wait_until_blocked();
         let handle = log.clone();
         on_executor(async move {
-            let (named, fail_if_full) = (handle.stream("new"), testkit::fail_if_full());
+            let named = handle.stream("new");
+            let fail_if_full = testkit::fail_if_full();
             let submitted = named.submit(with_options(["small"], &fail_if_full)).unwrap();
             let mut appends: Vec<_> = (0..9).map(|n| named.append_async([[n; 1_500]])).collect();
             assert!(appends.iter_mut().all(is_pending));
@@ -155,7 +156,8 @@ fn order_is_that_of_the_calls_and_dropping_withdraws_a_waiting_batch() {
     let events = log.stream(stream(1));
     gate.close();
     let staged = events.append_async([[0; 3_000]]);
-    let (withdrawn, never_polled) = (events.append_async([[1; 3_000]]), events.append_async([[2; 10]]));
+    let withdrawn = events.append_async([[1; 3_000]]);
+    let never_polled = events.append_async([[2; 10]]);
     let stale = events.append_async(with_options([[3; 3_000]], &at_offset(LogOffset(1))));
     // These fit, but must not overtake the large batches.
     let small: Vec<_> = (4..8).map(|n| events.append_async([[n; 10]])).collect();

@@ -14,7 +14,8 @@ fn vote(log: &Log) -> Option<Vec<u8>> {
 fn changes_and_earlier_records_survive_a_power_cut_in_every_mode() {
     let periodic = Durability::Buffered(Some(Duration::from_hours(1)));
     for durability in [Durability::Sync, Durability::Buffered(None), periodic] {
-        let (storage, options) = (SimulatedStorage::new(1), manual_options().durability(durability));
+        let storage = SimulatedStorage::new(1);
+        let options = manual_options().durability(durability);
         let recover = || open(&options, &storage.after_power_cut(Survives::Nothing, 0));
         let log = open(&options, &storage);
         fill(&log, stream(1), 3);
@@ -39,7 +40,8 @@ fn value_is_durable_after_a_retry_whichever_call_failed() {
         let log = open(&options, &storage);
         storage.fail_call(storage.calls() + call);
         let set = || log.stream(stream(1)).set_attribute("vote", "first");
-        let (result, has_failed) = (set().or_else(|_| set()), storage.injected() > 0);
+        let result = set().or_else(|_| set());
+        let has_failed = storage.injected() > 0;
         if result.is_ok() {
             assert_eq!(
                 vote(&open(&options, &storage.after_power_cut(Survives::Nothing, 0))),
@@ -55,7 +57,8 @@ fn value_is_durable_after_a_retry_whichever_call_failed() {
 #[test]
 fn attributes_outlive_their_control_records() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, copy) = (directory.path().join("log"), directory.path().join("copy"));
+    let path = directory.path().join("log");
+    let copy = directory.path().join("copy");
     let log = manual_options().open(&path).unwrap();
     let follower = manual_options().open_read_only(&path).unwrap();
     let deleted = log.admin().name_stream("a deleted stream").unwrap();
@@ -78,7 +81,8 @@ fn attributes_outlive_their_control_records() {
 
 #[test]
 fn repair_keeps_intact_attributes_and_reports_a_lost_change() {
-    let (original, segment) = (MemoryStorage::new(), "00000000000000000001.segment");
+    let original = MemoryStorage::new();
+    let segment = "00000000000000000001.segment";
     let log = open(&manual_options(), &original);
     for (key, value) in [("vote", "first"), ("vote", "corrupted"), ("later", "kept")] {
         log.stream(stream(1)).set_attribute(key, value).unwrap();

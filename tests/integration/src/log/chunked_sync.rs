@@ -125,9 +125,11 @@ fn failed_chunk_poisons_log() {
 
 #[test]
 fn sync_does_not_block_segment_roll() {
-    let (gate, armed) = (Gate::default(), Arc::new(AtomicBool::new(false)));
+    let gate = Gate::default();
+    let armed = Arc::new(AtomicBool::new(false));
     gate.close();
-    let (hook_gate, hook_armed) = (gate.clone(), Arc::clone(&armed));
+    let hook_gate = gate.clone();
+    let hook_armed = Arc::clone(&armed);
     let before = move |operation: &str, _: &str| {
         if operation == "sync" && hook_armed.swap(false, Ordering::Relaxed) {
             hook_gate.pass();

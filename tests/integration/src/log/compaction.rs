@@ -150,7 +150,8 @@ fn partly_purged_batch_keeps_remaining_records() {
         log.stream(stream(2)).append(&batch).unwrap();
     }
     log.stream(stream(1)).purge(SeqId(45)).unwrap();
-    let (records, stream_records) = (read_all(&log), read_stream(&log, stream(1)));
+    let records = read_all(&log);
+    let stream_records = read_stream(&log, stream(1));
     assert_eq!(stream_records[0].log_offset, LogOffset(26));
     assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0);
     assert_eq!((read_all(&log), read_stream(&log, stream(1))), (records, stream_records));
@@ -174,7 +175,8 @@ fn open_readers_see_every_record_once() {
         append_interleaved(&log, 10, 80);
         [2, 4, 5, 6, 7, 8, 9].into_iter().for_each(|id| log.stream(stream(id)).delete().unwrap());
         log.stream(stream(1)).append(["later"]).unwrap();
-        let (records, stream_records) = (read_all(&log), read_stream(&log, stream(3)));
+        let records = read_all(&log);
+        let stream_records = read_stream(&log, stream(3));
         let follower = options.open_read_only(dir.path()).unwrap();
         // Pause readers at positions throughout the log.
         let mut readers: Vec<_> = [&log, &follower]
@@ -284,7 +286,10 @@ fn concurrent_with_writers_and_readers() {
                 }
             });
             for reopen in [false, true] {
-                let (log, dir, options, stop) = (&log, dir.path(), &options, &stop);
+                let log = &log;
+                let dir = dir.path();
+                let options = &options;
+                let stop = &stop;
                 scope.spawn(move || read_until_stopped(log, dir, options, stop, reopen));
             }
         });
@@ -394,7 +399,8 @@ fn concurrent_verify_is_clean() {
 
 #[test]
 fn compaction_deletes_a_freed_segment_that_recovery_could_not_delete() {
-    let (storage, options) = (testkit::faults::FaultyStorage::default(), testkit::manual_options());
+    let storage = testkit::faults::FaultyStorage::default();
+    let options = testkit::manual_options();
     let log = open(&options, &storage);
     testkit::fill(&log, stream(1), 40);
     let first = testkit::segment_names(&storage).remove(0);

@@ -263,7 +263,8 @@ fn gap_after_torn_tail_survives_power_cut() {
 
 #[test]
 fn skipping_ahead_cannot_exhaust_seq_ids() {
-    let (log, limit) = (open(&small_options(), &MemoryStorage::new()), 1 << 62);
+    let log = open(&small_options(), &MemoryStorage::new());
+    let limit = 1 << 62;
     for n in 1..5 {
         for next in [limit + 1_000, LogOffset::MAX.0, SeqId::MAX.0] {
             assert!(matches!(log.admin().continue_at(SeqId(next)), Err(Error::OutOfRange { .. })));

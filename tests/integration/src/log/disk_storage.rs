@@ -84,8 +84,8 @@ fn interrupted_replacement_loses_nothing() {
     small_options().open(dir.path()).unwrap().close().unwrap();
     let others = ["checkpoint-0", "checkpoint-1", "ORIGIN"].map(String::from);
     for name in testkit::segment_names(&storage).into_iter().chain(others) {
-        let (path, replaced) =
-            (dir.path().join(&name), dir.path().join(format!("{name}.stratalog-replaced")));
+        let path = dir.path().join(&name);
+        let replaced = dir.path().join(format!("{name}.stratalog-replaced"));
         fs::copy(&path, dir.path().join(format!("{name}.tmp"))).unwrap();
         fs::rename(&path, &replaced).unwrap();
         if cfg!(windows) {

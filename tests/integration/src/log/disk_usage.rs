@@ -51,8 +51,8 @@ fn become_idle(log: &Log, disk: &SimulatedStorage) {
 #[test]
 fn preallocation_follows_the_write_rate_and_loses_no_record() {
     for durability in [Durability::Sync, Durability::Buffered(None)] {
-        let (disk, options) =
-            (volume(), Options::new().durability(durability).maintenance(Maintenance::Caller));
+        let disk = volume();
+        let options = Options::new().durability(durability).maintenance(Maintenance::Caller);
         let log = open(&options, &disk);
         for round in 0..3 {
             append(&log, round * 20..round * 20 + 20, 1);

@@ -86,8 +86,10 @@ fn gone_error_prints_inclusive_range() {
 #[test]
 fn cursor_direction_error_suggests_other_method() {
     let message = |current, requested| {
-        let (current, requested) = (SeqId(current), SeqId(requested));
-        let (stream, cursor) = ("a".into(), "c".into());
+        let current = SeqId(current);
+        let requested = SeqId(requested);
+        let stream = "a".into();
+        let cursor = "c".into();
         Error::CursorDirection { stream, cursor, current, requested }.to_string()
     };
     assert!(message(9, 5).contains("at least SeqId 9") && message(9, 5).ends_with("use rollback"));
@@ -101,10 +103,12 @@ async fn errors_identify_stream_as_caller_did() {
     for (name, shown) in [(StreamName::from("orders"), "\"orders\"".to_owned()), (id.into(), id.to_string())]
     {
         let check = |error: Option<Error>, expected: &str| {
-            let (message, expected) = (error.expect(expected).to_string(), expected.replace('@', &shown));
+            let message = error.expect(expected).to_string();
+            let expected = expected.replace('@', &shown);
             assert!(message.contains(&expected), "expected {expected}, found {message}");
         };
-        let (stream, batch) = (log.stream(&name), testkit::batch(0, 3, 20));
+        let stream = log.stream(&name);
+        let batch = testkit::batch(0, 3, 20);
         let at: Vec<_> = stream.append(&batch).unwrap().seq_ids().collect();
         let stale = at_offset(LogOffset(1));
         check(stream.append(with_options(&batch, &stale)).err(), "append to stream @ failed");

@@ -45,14 +45,16 @@ fn read_seq_ids(log: &Log) -> Vec<Vec<SeqId>> {
 /// Describes everything that a log answers from its stream and producer tables.
 fn tables(log: &Log) -> String {
     let sequences = [1, 2, 3].map(|n| log.last_sequence(ProducerId::from_u128(n)).unwrap());
-    let (streams, backlogs) = (log.streams(), log.backlogs("index", 1).unwrap());
+    let streams = log.streams();
+    let backlogs = log.backlogs("index", 1).unwrap();
     format!("{streams:?} {backlogs:?} {sequences:?} {}", log.stats().producers)
 }
 
 impl Follower {
     fn new(storage: &MemoryStorage) -> Self {
         let log = open_follower(&manual_options(), storage);
-        let (mut readers, mut seen) = (readers(&log), vec![Vec::new(); STREAMS as usize + 1]);
+        let mut readers = readers(&log);
+        let mut seen = vec![Vec::new(); STREAMS as usize + 1];
         drain(&mut readers, &mut seen);
         Follower { storage: storage.clone(), log, readers, seen }
     }
@@ -86,7 +88,8 @@ impl Follower {
     fn assert_caught_up(&mut self, context: &str) {
         self.poll(context);
         let reopened = manual_options().open_storage_read_only(Arc::new(self.storage.clone())).unwrap();
-        let (log, end) = (self.log.committed(), reopened.committed());
+        let log = self.log.committed();
+        let end = reopened.committed();
         assert!(
             self.seen == read_seq_ids(&reopened),
             "{context}: a reader missed records, up to {log} of {end}"
@@ -135,7 +138,8 @@ fn random_operation(log: &Log, rng: &mut Rng) -> Result<()> {
         3 => log.compact(&CompactOptions::new()).map(drop),
         4 | 5 => log.run_maintenance(),
         n => {
-            let (records, len) = (rng.u64(..20) + 1, rng.u64(..1_500) as usize);
+            let records = rng.u64(..20) + 1;
+            let len = rng.u64(..1_500) as usize;
             let producer = ProducerId::from_u128(u128::from(n % 3) + 1);
             let options = match n % 3 {
                 0 => AppendOptions::default(),
@@ -160,7 +164,8 @@ fn run_session(storage: &MemoryStorage, follower: &Arc<Mutex<Follower>>, rng: &m
         assert!(is_killed);
         return;
     };
-    let (mut writer_readers, mut seen) = (readers(&log), vec![Vec::new(); STREAMS as usize + 1]);
+    let mut writer_readers = readers(&log);
+    let mut seen = vec![Vec::new(); STREAMS as usize + 1];
     for _ in 0..rng.u64(..12) {
         let result = random_operation(&log, rng);
         assert!(result.is_ok() || is_killed, "{result:?}");

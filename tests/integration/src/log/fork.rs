@@ -63,7 +63,8 @@ fn fork_shares_prefix_then_diverges() {
         assert_eq!(appended.first_log_offset, LogOffset(10));
         log.stream(stream(1)).append(batch(200, 3, 30)).unwrap();
         check_all_views(&options, &storage, log, |log, context| {
-            let (source, fork) = (contents(log, stream(1)), contents(log, stream(2)));
+            let source = contents(log, stream(1));
+            let fork = contents(log, stream(2));
             assert_eq!((&source[..9], &fork[..9]), (&shared[..], &shared[..]), "{context}");
             assert_eq!((source.len(), fork.len()), (12, 11), "{context}");
             assert_eq!(fork[9].2, payload(100, 30), "{context}");
@@ -178,9 +179,11 @@ fn shared_records_live_until_last_stream_is_deleted() {
 /// The checkpoint captures the stream table before the fork exists, but sees the fork's purge point.
 #[test]
 fn checkpoint_during_fork_of_purged_stream_is_valid() {
-    let (fired, storage) = (Arc::new(AtomicBool::new(true)), Arc::new(MemoryStorage::new()));
+    let fired = Arc::new(AtomicBool::new(true));
+    let storage = Arc::new(MemoryStorage::new());
     let log = Arc::new(OnceLock::<Log>::new());
-    let (hook_fired, hook_log) = (Arc::clone(&fired), Arc::clone(&log));
+    let hook_fired = Arc::clone(&fired);
+    let hook_log = Arc::clone(&log);
     let before = move |operation: &str, _file: &str| {
         if operation == "write" && !hook_fired.swap(true, Ordering::SeqCst) {
             let log = hook_log.get().unwrap().clone();
@@ -229,7 +232,8 @@ fn fork_depth_and_cursor_count_are_limited_at_full_size() {
 #[test]
 fn size_limit_ignores_records_that_were_appended_and_purged_after_a_fork() {
     let log = open(&manual_options(), &MemoryStorage::new());
-    let (source, fork) = (log.stream(stream(1)), log.stream(stream(2)));
+    let source = log.stream(stream(1));
+    let fork = log.stream(stream(2));
     source.append(batch(0, 1, 1_000)).unwrap();
     source.fork(stream(2), FIRST).unwrap();
     for n in 1..20 {

@@ -34,7 +34,8 @@ fn is_no_space(error: &Error) -> bool {
 
 /// Appends to the streams in turn until ten appends have failed. Returns the number that succeeded.
 fn fill_volume(log: &Log, streams: &[StreamId]) -> usize {
-    let (mut appended, mut failed) = (0, 0);
+    let mut appended = 0;
+    let mut failed = 0;
     while failed < 10 {
         match log.stream(streams[appended % streams.len()]).append(Batch::one(&RECORD)) {
             Ok(_) => appended += 1,

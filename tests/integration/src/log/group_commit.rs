@@ -70,7 +70,9 @@ fn run_producers(n: u64, appends: impl Fn(u64) -> u64) {
     let log: Log = Options::new().segment_bytes(1 << 20).open(dir.path()).unwrap();
     let (tx, rx) = mpsc::channel();
     for k in 0..n {
-        let (log, tx, appends) = (log.clone(), tx.clone(), appends(k));
+        let log = log.clone();
+        let tx = tx.clone();
+        let appends = appends(k);
         thread::spawn(move || {
             for i in 0..appends {
                 log.stream(stream(u128::from(k))).append(batch(i, 1, 100)).unwrap();

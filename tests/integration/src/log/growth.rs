@@ -201,7 +201,8 @@ fn size_falls_after_a_purge_without_a_call_to_compact() {
 #[test]
 fn size_of_an_idle_log_falls_by_itself() {
     let log = open(&Options::new(), &MemoryStorage::new());
-    let (queue, idle) = (log.stream("queue"), log.stream("idle"));
+    let queue = log.stream("queue");
+    let idle = log.stream("idle");
     for kept in [0, 1] {
         idle.append(batch(0, kept, 8)).unwrap();
         for _ in 0..400 {
@@ -236,8 +237,8 @@ fn run_slow_queue(log: &Log, clock: &ClockedStorage) {
 #[test]
 fn slow_queue_starts_a_segment_per_mebibyte() {
     let storage = ClockedStorage::at(0);
-    let (log, mut names) =
-        (open(&Options::new().maintenance(Maintenance::Caller), &storage), BTreeSet::new());
+    let log = open(&Options::new().maintenance(Maintenance::Caller), &storage);
+    let mut names = BTreeSet::new();
     for _ in 0..300 {
         run_slow_queue(&log, &storage);
         names.extend(segment_names(&storage));
@@ -285,7 +286,8 @@ fn pages_of_collections_follow_changes_and_checkpoints() {
         if round % 3 == 1 {
             log.checkpoint().unwrap();
         }
-        let (mut listed, names) = (Vec::<(StreamId, _, _)>::new(), log.stream_names());
+        let mut listed = Vec::<(StreamId, _, _)>::new();
+        let names = log.stream_names();
         while let page = ingest.admin().list_collections(listed.last().map(|(id, ..)| *id), 100).unwrap()
             && !page.is_empty()
         {

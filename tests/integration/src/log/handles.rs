@@ -163,7 +163,8 @@ fn closing_log_drops_callbacks() {
 #[test]
 fn closing_log_stores_the_cursor_of_a_running_callback() {
     let stream = interleaved();
-    let (mut idle, (tx, started)) = (stream.pull(Start::Now).unwrap(), mpsc::channel());
+    let mut idle = stream.pull(Start::Now).unwrap();
+    let (tx, started) = mpsc::channel();
     let options = SubscribeOptions::new().start(Start::cursor("c"));
     let subscription = stream.subscribe(options, move |_| {
         tx.send(())?;

@@ -31,7 +31,8 @@ struct WriterState {
 
 impl Writer {
     fn write(&self, state: &mut WriterState) {
-        let (log, rng) = (&self.log, &mut state.rng);
+        let log = &self.log;
+        let rng = &mut state.rng;
         for _ in 0..rng.u32(1..12) {
             match rng.u32(..10) {
                 0 => state.kept.extend(log.stream(KEPT).append(batch(0, 2, 100)).unwrap().seq_ids()),

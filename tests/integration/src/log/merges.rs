@@ -60,7 +60,8 @@ fn files_and_freed_ranges_follow_the_live_data() {
         }
         assert_eq!(log_offsets(&log, stream(RARE)), Vec::from_iter(1..=40));
         log.close().unwrap();
-        let (segments, freed) = (segment_names(&storage).len(), freed_ranges(&storage));
+        let segments = segment_names(&storage).len();
+        let freed = freed_ranges(&storage);
         let limit = if in_background { 8 } else { 2 };
         assert!(segments <= limit && freed < limit, "{segment_bytes}: {segments} segments, {freed} ranges");
         assert_clean(&storage);
@@ -76,7 +77,8 @@ fn short_sessions_beside_a_lagging_consumer_stay_small() {
         (4, 6, true, false),
         (12, 1, false, false),
     ] {
-        let (storage, mut ends) = (MemoryStorage::new(), Vec::new());
+        let storage = MemoryStorage::new();
+        let mut ends = Vec::new();
         let session = |work: &mut dyn FnMut(&Log)| {
             let log = open(&Options::new().maintenance(Maintenance::Caller), &storage);
             work(&log);
@@ -100,7 +102,8 @@ fn short_sessions_beside_a_lagging_consumer_stay_small() {
             });
             let consumed = round.checked_sub(lag).map_or(SeqId(0), |round| ends[round]);
             session(&mut |log| _ = log.stream(stream(QUEUE)).purge(consumed).unwrap());
-            let (segments, bytes) = (segment_names(&storage).len(), session(&mut |_| ()));
+            let segments = segment_names(&storage).len();
+            let bytes = session(&mut |_| ());
             let live = lag as u64 * batches * 50_000;
             assert!(
                 segments < 26 && bytes < 2 * live + (4 << 20),
@@ -137,7 +140,8 @@ fn readers_and_followers_continue_across_a_merge() {
 #[test]
 fn leftover_segments_do_not_change_the_log() {
     let storage = MemoryStorage::new();
-    let (log, mut earlier) = (open(&manual_options(), &storage), read_files(&storage));
+    let log = open(&manual_options(), &storage);
+    let mut earlier = read_files(&storage);
     for _ in 0..3 {
         log.stream(stream(RARE)).append(batch(7, 1, 100)).unwrap();
         (0..2).for_each(|_| _ = log.stream(stream(QUEUE)).append(batch(0, 1, 50_000)).unwrap());

@@ -65,7 +65,8 @@ fn maintenance_keeps_mode_and_group() {
 fn restored_log_keeps_mode_and_group() {
     for mode in [0o600, 0o660] {
         let dir = tempfile::tempdir().unwrap();
-        let (source, restored) = (dir.path().join("source"), dir.path().join("restored"));
+        let source = dir.path().join("source");
+        let restored = dir.path().join("restored");
         let group = create(&source, mode);
         Log::restore(&source, &restored).unwrap();
         maintain(&restored, mode, group);

@@ -139,7 +139,8 @@ sampled_tests!(checkpoint_write_amplification_is_bounded, sample = 8_000, exhaus
 
 #[test]
 fn different_retry_is_rejected_after_crash() {
-    let (storage, options) = (MemoryStorage::new(), with_sequence(1, 1));
+    let storage = MemoryStorage::new();
+    let options = with_sequence(1, 1);
     let log = open(&buffered_options(), &storage);
     let original = log.stream(stream(1)).append(with_options(["a", "b"], &options)).unwrap();
     let stream = open(&buffered_options(), &storage.copy().unwrap()).stream(stream(1));

@@ -129,7 +129,8 @@ fn failed_checkpoint_is_retried() {
 /// Compaction opens the last segment twice: to total the file sizes, then to inspect it.
 #[test]
 fn compaction_tolerates_last_segment_being_freed() {
-    let (slot, opens) = (Arc::new(Mutex::new(None::<Log>)), AtomicU32::new(0));
+    let slot = Arc::new(Mutex::new(None::<Log>));
+    let opens = AtomicU32::new(0);
     let hook_slot = Arc::clone(&slot);
     let before: Hook = Arc::new(move |operation, name| {
         let log = hook_slot.lock().clone().filter(|_| operation == "open" && name.ends_with(".segment"));
@@ -166,9 +167,12 @@ fn closing_poisoned_log_waits_for_group_in_flight() {
 }
 
 fn close_poisoned_log_during(change: &'static str, record_bytes: usize) {
-    let (gate, fail, changed) =
-        (Gate::default(), Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let (hook_gate, hook_fail, hook_changed) = (gate.clone(), Arc::clone(&fail), Arc::clone(&changed));
+    let gate = Gate::default();
+    let fail = Arc::new(AtomicBool::new(false));
+    let changed = Arc::new(AtomicBool::new(false));
+    let hook_gate = gate.clone();
+    let hook_fail = Arc::clone(&fail);
+    let hook_changed = Arc::clone(&changed);
     let sync_gate = Gate::default();
     let hook_sync_gate = sync_gate.clone();
     let before = move |operation: &str, _: &str| {

@@ -178,7 +178,8 @@ fn follower_records_never_change() {
 #[cfg_attr(windows, ignore = "Windows refuses recycling")]
 fn hard_linked_file_is_not_reused() {
     let root = tempfile::tempdir().unwrap();
-    let (directory, copies) = (root.path().join("log"), root.path().join("copies"));
+    let directory = root.path().join("log");
+    let copies = root.path().join("copies");
     fs::create_dir(&copies).unwrap();
     let log = options().open(&directory).unwrap();
     let up_to = append_range(&log, 1..200).unwrap();
@@ -255,7 +256,8 @@ fn stale_frames_never_reappear() {
         let log = open(&options(), &storage);
         let up_to = append_range(&log, 1..200).unwrap();
         log.stream(stream(1)).purge(SeqId(up_to.0 - 80)).unwrap();
-        let (acked, purged) = (AtomicU64::new(199), AtomicU64::new(120));
+        let acked = AtomicU64::new(199);
+        let purged = AtomicU64::new(120);
         storage.crash_at_call(storage.calls() + call);
         let _ = run_until_crash(&log, &acked, &purged);
         let Some(crashed) = storage.crashed() else { break };

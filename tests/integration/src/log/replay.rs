@@ -29,8 +29,8 @@ fn append_to(log: &Log, streams: &[u128]) {
 
 #[test]
 fn read_from_a_position_lost_in_a_power_cut_fails() {
-    let (storage, options) =
-        (SimulatedStorage::new(1), manual_options().durability(Durability::Buffered(None)));
+    let storage = SimulatedStorage::new(1);
+    let options = manual_options().durability(Durability::Buffered(None));
     let log = open(&options, &storage);
     append_to(&log, &[1; 50]);
     log.sync().unwrap();
@@ -64,7 +64,8 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
 
 #[test]
 fn follower_catches_up_before_it_rejects_a_position() {
-    let (storage, options) = (MemoryStorage::new(), quiet_options().durability(Durability::Buffered(None)));
+    let storage = MemoryStorage::new();
+    let options = quiet_options().durability(Durability::Buffered(None));
     let log = open(&options, &storage);
     let follower = open_follower(&options, &storage);
     append_to(&log, &[1; 3]);

@@ -155,7 +155,8 @@ fn stream_size_limit_keeps_newest_batch() {
     log.run_maintenance().unwrap();
     let check_sizes = |log: &Log| {
         // Retention may undershoot by 1/32 of the limit plus one batch.
-        let (first, second) = (payload_bytes(log, stream(1)), payload_bytes(log, stream(2)));
+        let first = payload_bytes(log, stream(1));
+        let second = payload_bytes(log, stream(2));
         assert!((75_000..=100_000).contains(&first), "{first}");
         assert!((86_000..=100_000).contains(&second), "{second}");
         assert_eq!(log_offsets(log, stream(3)).len(), 20);
@@ -295,7 +296,8 @@ fn limits_apply_to_inherited_records() {
             log.run_maintenance().unwrap();
             log.stream(stream(3)).append(["news"]).unwrap();
         }
-        let (source, fork) = (log_offsets(&log, stream(1)), log_offsets(&log, stream(2)));
+        let source = log_offsets(&log, stream(1));
+        let fork = log_offsets(&log, stream(2));
         let context = format!("{limit:?}, deleted: {deleted}: {fork:?}");
         let is_newest_half =
             |remaining: &[u64]| (45..=53).contains(&remaining.len()) && remaining.last() == Some(&100);

@@ -49,7 +49,8 @@ fn check_against_forward_reads(log: &Log, rng: &mut Rng, context: &str) {
 #[test]
 fn matches_forward_reads_across_forks_purges_gaps_and_compaction() {
     for seed in 0..sized(2, 6) {
-        let (mut rng, storage) = (Rng::with_seed(seed), MemoryStorage::new());
+        let mut rng = Rng::with_seed(seed);
+        let storage = MemoryStorage::new();
         let options = manual_options().read_mode([ReadMode::Mapped, ReadMode::Positioned][seed as usize % 2]);
         let log = open(&options, &storage);
         log.stream(stream(1)).continue_at(LogOffset(500)).unwrap();

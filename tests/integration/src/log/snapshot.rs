@@ -109,7 +109,8 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
     let mut snapshots = Vec::new();
     thread::scope(|scope| {
         for producer in 0..3 {
-            let (log, done) = (&log, &done);
+            let log = &log;
+            let done = &done;
             scope.spawn(move || {
                 for n in 0_u64.. {
                     let last = log
@@ -283,10 +284,12 @@ fn copy_gets_new_id_on_first_writable_open() {
         assert_eq!(Log::open_read_only(&copy).unwrap().id(), copy_id);
     }
     // Take a copy of the copy, and a second copy of the original.
-    let (second, other) = (dir.path().join("second"), dir.path().join("other"));
+    let second = dir.path().join("second");
+    let other = dir.path().join("other");
     Log::open_read_only(&copy).unwrap().snapshot(&second).unwrap();
     log.snapshot(&other).unwrap();
-    let (second, other) = (small_options().open(&second).unwrap(), small_options().open(&other).unwrap());
+    let second = small_options().open(&second).unwrap();
+    let other = small_options().open(&other).unwrap();
     assert_eq!(second.admin().origin().map(|origin| origin.log_id), copy_id);
     let ids = [log.id(), copy_id, second.id(), other.id()];
     assert!((0..4).all(|a| (0..a).all(|b| ids[a] != ids[b])), "{ids:?}");

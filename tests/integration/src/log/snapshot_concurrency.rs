@@ -82,7 +82,8 @@ impl Writer {
 #[test]
 fn succeeds_if_every_segment_is_replaced_while_one_is_copied() {
     for (buffered, read_only) in [(false, false), (false, true), (true, false), (true, true)] {
-        let (writer, copy) = (Writer::new(buffered), MemoryStorage::new());
+        let writer = Writer::new(buffered);
+        let copy = MemoryStorage::new();
         let source =
             if read_only { open_follower(&manual_options(), &writer.storage) } else { writer.log.clone() };
         let target =
@@ -95,7 +96,8 @@ fn succeeds_if_every_segment_is_replaced_while_one_is_copied() {
 fn follower_tolerates_compaction_before_any_storage_call() {
     for buffered in [false, true] {
         for call in thinned(0.., 11) {
-            let (writer, copy) = (Writer::new(buffered), MemoryStorage::new());
+            let writer = Writer::new(buffered);
+            let copy = MemoryStorage::new();
             let calls = Arc::new(AtomicU64::new(0));
             let counter = Arc::clone(&calls);
             let source = writer
@@ -121,7 +123,8 @@ fn follower_that_cannot_keep_up_does_not_report_corruption() {
 
 #[test]
 fn records_source_id_if_first_append_happens_during_snapshot() {
-    let (storage, copy) = (MemoryStorage::new(), MemoryStorage::new());
+    let storage = MemoryStorage::new();
+    let copy = MemoryStorage::new();
     let log = open(&manual_options(), &storage);
     let follower = open_follower(&manual_options(), &storage);
     let writer = log.clone();

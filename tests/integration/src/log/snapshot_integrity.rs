@@ -33,7 +33,8 @@ impl Fixture {
     fn variants() -> impl Iterator<Item = Fixture> {
         [tempfile::tempdir().unwrap()].into_iter().chain(tempfile::tempdir_in("/dev/shm")).map(|backups| {
             let logs = tempfile::tempdir().unwrap();
-            let (source, backup) = (logs.path().join("log"), backups.path().join("backup"));
+            let source = logs.path().join("log");
+            let backup = backups.path().join("backup");
             let log = options().durability(Durability::Buffered(None)).open(&source).unwrap();
             for n in 0..RECORDS {
                 log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap();
@@ -201,7 +202,8 @@ fn includes_last_batch_of_live_or_killed_writer() {
             image.iter().for_each(|(name, bytes)| fs::write(killed.join(name), bytes).unwrap());
             for source in [&live, &killed] {
                 let reader = Log::open_read_only(source).unwrap();
-                let (visible, backup) = (reader.committed(), source.with_extension("backup"));
+                let visible = reader.committed();
+                let backup = source.with_extension("backup");
                 assert_eq!(reader.snapshot(&backup).unwrap().seq_id, log.committed());
                 assert_intact(&backup, 1_000);
                 assert!(reader.committed() == visible && files(source) == image);
@@ -263,7 +265,8 @@ fn existing_directory_keeps_permissions() {
 fn new_directory_is_private_while_it_is_filled() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
-    let (marker, (tx, rx)) = (backup.join("ORIGIN.tmp"), std::sync::mpsc::channel());
+    let marker = backup.join("ORIGIN.tmp");
+    let (tx, rx) = std::sync::mpsc::channel();
     // Reports the mode of the unfinished copy whenever the log's own files are accessed.
     let observe = move |_: &str, _: &str| {
         let _ = marker.exists().then(|| tx.send(mode(marker.parent().unwrap())));

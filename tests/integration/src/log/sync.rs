@@ -56,7 +56,8 @@ fn submitted_batches_survive_a_power_cut_after_a_barrier() {
 #[test]
 fn snapshot_includes_submitted_batches() {
     for options in all_options() {
-        let (log, copy) = (open(&options, &MemoryStorage::new()), MemoryStorage::new());
+        let log = open(&options, &MemoryStorage::new());
+        let copy = MemoryStorage::new();
         submit_and_forget(&log, 1_000);
         assert_eq!(log.snapshot_to(&copy).unwrap().seq_id, SeqId(1_000), "{options:?}");
         assert_eq!(read_all(&open(&options, &copy)).len(), 1_000);
@@ -115,7 +116,8 @@ fn sync_fails_until_the_error_of_a_submitted_batch_is_received() {
 #[test]
 fn every_barrier_reports_a_failed_batch_that_nobody_waits_for() {
     for durability in DURABILITIES {
-        let (storage, options) = (FaultyStorage::default(), manual_options().durability(durability));
+        let storage = FaultyStorage::default();
+        let options = manual_options().durability(durability);
         let log = open(&options, &storage);
         drop(submit_to_full_volume(&log, &storage));
         let appended = log.stream(stream(2)).append(batch(0, 1, 100)).unwrap();
@@ -131,8 +133,8 @@ fn every_barrier_reports_a_failed_batch_that_nobody_waits_for() {
 
 #[test]
 fn close_syncs_committed_records_even_if_a_batch_in_flight_fails() {
-    let (storage, options) =
-        (FaultyStorage::default(), manual_options().durability(Durability::Buffered(None)));
+    let storage = FaultyStorage::default();
+    let options = manual_options().durability(Durability::Buffered(None));
     let log = open(&options, &storage);
     log.stream(stream(1)).append(batch(0, 1, 100)).unwrap();
     drop(log.stream(stream(1)).submit(batch(1, 1, 200_000)).unwrap());

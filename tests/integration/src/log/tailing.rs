@@ -107,11 +107,13 @@ fn reader_follows_segment_replaced_after_failed_append() {
     {
         let storage = FaultyStorage::default();
         let log = open(&options, &storage);
-        let (mut log_reader, mut stream_reader) =
-            (log.reader(..).unwrap(), log.stream(stream(1)).read(..).unwrap());
-        let (mut seen, mut seen_in_stream) = (Vec::new(), Vec::new());
+        let mut log_reader = log.reader(..).unwrap();
+        let mut stream_reader = log.stream(stream(1)).read(..).unwrap();
+        let mut seen = Vec::new();
+        let mut seen_in_stream = Vec::new();
         storage.fail_nth(nth, false);
-        let (mut expected, mut errors) = (Vec::new(), Vec::new());
+        let mut expected = Vec::new();
+        let mut errors = Vec::new();
         for n in 0..8 {
             // Each record fills a segment.
             match log.stream(stream(1)).append(batch(n, 1, 50 << 10)) {

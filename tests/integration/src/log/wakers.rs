@@ -43,7 +43,8 @@ fn wake_from(commit: fn(&Log) -> Result<()>) {
     gate.wait_until_blocked();
     // The blocked thread also becomes the leader for this batch.
     let mut pending = log.stream(stream(1)).submit(batch(4, 1, 100)).unwrap();
-    let (waker_log, (tx, rx)) = (log.clone(), mpsc::channel());
+    let waker_log = log.clone();
+    let (tx, rx) = mpsc::channel();
     on_wake(&mut pending, move || {
         let log = &waker_log;
         let refused = [
@@ -90,11 +91,13 @@ fn waker_can_wait_for_submitted_batch() {
 
 #[test]
 fn waker_can_drop_last_handle() {
-    let (storage, gate) = (MemoryStorage::new(), Gate::default());
+    let storage = MemoryStorage::new();
+    let gate = Gate::default();
     let log = buffered_options().open_storage(gate.before("write", &storage)).unwrap();
     gate.close();
     let mut pending = log.stream(stream(1)).submit(batch(0, 3, 100)).unwrap();
-    let (slot, (tx, rx)) = (Mutex::new(Some(log)), mpsc::channel());
+    let slot = Mutex::new(Some(log));
+    let (tx, rx) = mpsc::channel();
     on_wake(&mut pending, move || {
         drop(slot.lock().take());
         tx.send(()).unwrap();

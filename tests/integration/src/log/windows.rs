@@ -50,7 +50,8 @@ fn held_file_is_waited_for_and_never_lost() {
 #[test]
 fn only_a_writer_holds_the_lock() {
     let dir = tempfile::tempdir().unwrap();
-    let (log, lock) = (Log::open(dir.path()).unwrap(), dir.path().join("LOCK"));
+    let log = Log::open(dir.path()).unwrap();
+    let lock = dir.path().join("LOCK");
     let error = Log::open(dir.path().to_str().unwrap().to_uppercase()).unwrap_err();
     assert!(matches!(error, Error::Locked { pid, .. } if pid == Some(std::process::id())), "{error}");
     assert!(fs::read(&lock).unwrap().starts_with(b"stratalog"));
@@ -62,7 +63,8 @@ fn only_a_writer_holds_the_lock() {
 #[test]
 fn log_never_changes_directory_that_took_its_path() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, moved) = (dir.path().join("log"), dir.path().join("moved"));
+    let path = dir.path().join("log");
+    let moved = dir.path().join("moved");
     let log = manual_options().open(&path).unwrap();
     fill(&log, stream(1), 1);
     // Windows refuses the rename, but Wine allows it.
@@ -86,7 +88,8 @@ fn recycling_is_refused() {
 #[test]
 fn snapshot_is_not_replaced_and_avoids_reserved_names() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, backup) = (dir.path().join("log"), dir.path().join("backup"));
+    let path = dir.path().join("log");
+    let backup = dir.path().join("backup");
     let log = manual_options().open(&path).unwrap();
     fill(&log, stream(1), 20);
     log.snapshot(&backup).unwrap();
@@ -106,7 +109,8 @@ fn snapshot_excludes_writers_and_is_removed_if_it_fails() {
     let backup = dir.path().join("backup");
     let interrupt = Arc::new(Mutex::new(true));
     let hook = {
-        let (backup, interrupt) = (backup.clone(), Arc::clone(&interrupt));
+        let backup = backup.clone();
+        let interrupt = Arc::clone(&interrupt);
         move |_: &str, _: &str| {
             if *interrupt.lock().unwrap() && backup.join("00000000000000000001.segment").exists() {
                 assert!(matches!(DiskStorage::existing(&backup).unwrap().lock(), Err(Error::Locked { .. })));

@@ -58,7 +58,8 @@ fn costs_follow_the_live_data(days: u64) {
     let _guard = serialize();
     let retention = Retention::new().max_age(Duration::from_secs(7 * 86_400));
     let options = Options::new().maintenance(Maintenance::Caller).retention_up_to_cursors(retention);
-    let (mut rng, clock) = (Rng::with_seed(1), Arc::new(Clock::default()));
+    let mut rng = Rng::with_seed(1);
+    let clock = Arc::new(Clock::default());
     let mut directory = tempfile::tempdir().unwrap();
     clock.set(1 << 51);
     for day in 1..=days {
@@ -74,7 +75,8 @@ fn costs_follow_the_live_data(days: u64) {
         for (copy, (name, _)) in killed.iter().flat_map(|copy| files.iter().map(move |file| (copy, file))) {
             fs::copy(directory.path().join(name), copy.path().join(name)).unwrap();
         }
-        let (segment_bytes, heap_before) = (log.size_bytes().unwrap(), heap_bytes());
+        let segment_bytes = log.size_bytes().unwrap();
+        let heap_before = heap_bytes();
         drop(log);
         let archived = day * (HOURS_OF_WORK * (ARCHIVE_BYTES as u64 + 72) + 176);
         let checkpoint_bytes =

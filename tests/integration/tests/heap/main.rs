@@ -125,7 +125,9 @@ fn repeated_fill_and_purge_uses_constant_space() {
     log.stream(stream(9)).append(Batch::one(&payload(0, 100_000))).unwrap();
     log.stream(stream(9)).cursor("stalled").advance(SeqId(0)).unwrap();
     let record = payload(1, 2_000);
-    let (mut after_fill, mut after_purge, mut heap_sizes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut after_fill = Vec::new();
+    let mut after_purge = Vec::new();
+    let mut heap_sizes = Vec::new();
     for round in 0..20u64 {
         let mut last = None;
         let mut batch = Batch::new();

@@ -67,7 +67,8 @@ fn log_calls_fail_in_child() {
     let done = AtomicBool::new(false);
     let results: Vec<_> = thread::scope(|scope| {
         for n in 1..=3 {
-            let (log, done) = (&log, &done);
+            let log = &log;
+            let done = &done;
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
                     log.stream(StreamId::from_u128(n)).append(Batch::one(&[0; 2_000])).unwrap();
@@ -112,7 +113,8 @@ fn child_is_unaffected_by_the_applications_parked_threads() {
     crate::in_own_process(|| {
         let _uncontended = testkit::open(&testkit::manual_options(), &MemoryStorage::new());
         for _ in 0..20 {
-            let (parked, mutex) = (Arc::new(Barrier::new(2)), Arc::new(parking_lot::Mutex::new(())));
+            let parked = Arc::new(Barrier::new(2));
+            let mutex = Arc::new(parking_lot::Mutex::new(()));
             let shared = (Arc::clone(&parked), Arc::clone(&mutex));
             thread::spawn(move || {
                 let mut guard = mutex.lock();
@@ -140,7 +142,8 @@ fn fork_children(children: usize) {
     let parent = open(Options::new());
     submit(&parent);
     parent.run_maintenance().unwrap();
-    let (started, done) = (Barrier::new(4), AtomicBool::new(false));
+    let started = Barrier::new(4);
+    let done = AtomicBool::new(false);
     testkit::run_threads(4, |role| {
         started.wait();
         if role > 0 {
@@ -166,7 +169,8 @@ fn fork_children(children: usize) {
 fn hub_calls_fail_in_child() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open(dir.path()).unwrap();
-    let (stream, batch) = (StreamId::from_u128(1), Batch::one(b"record"));
+    let stream = StreamId::from_u128(1);
+    let batch = Batch::one(b"record");
     let pull = || log.stream(stream).pull(PullOptions::new());
     let done = AtomicBool::new(false);
     let results = thread::scope(|scope| {

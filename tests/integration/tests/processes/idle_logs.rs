@@ -9,7 +9,8 @@ use crate::in_own_process;
 fn idle_logs_are_cheap() {
     in_own_process(|| {
         const LOGS: usize = 20;
-        let (directory, threads) = (tempfile::tempdir().unwrap(), thread_count());
+        let directory = tempfile::tempdir().unwrap();
+        let threads = thread_count();
         let logs = footprint::small_logs(directory.path(), LOGS);
         footprint::subscribe(&logs);
         wait_until("a single thread remains", || thread_count() == threads + 1);

@@ -114,7 +114,8 @@ fn writer(directory: &Path, segments: u64) {
     for maintenance in [Maintenance::Threads, Maintenance::Caller] {
         let log =
             buffered_options().maintenance(maintenance).checkpoint_bytes(1 << 40).open(directory).unwrap();
-        let (before, mut peak) = (log.stats().commits.records, 0);
+        let before = log.stats().commits.records;
+        let mut peak = 0;
         for n in 1..=200 {
             log.stream(stream(3)).append(batch(n, 1, RECORD_BYTES)).unwrap();
             peak = peak.max(usage(directory).0);

@@ -123,7 +123,8 @@ fn calls_that_need_a_thread_fail_and_write_nothing() {
         become_unprivileged();
         let storage = MemoryStorage::new();
         let log = open_idle(&quiet_options(), &storage);
-        let (orders, allow_threads) = (log.stream(stream(1)), forbid_threads());
+        let orders = log.stream(stream(1));
+        let allow_threads = forbid_threads();
         let (subscription, seen) = count_records(&log, 1);
         let first = orders.append(["first"]).unwrap().first_seq_id;
 
@@ -238,7 +239,8 @@ fn frozen_disks_and_blocked_callbacks_do_not_stall_other_logs() {
             BLOCKED.fetch_add(1, Ordering::SeqCst);
             drop(GATE.read());
         };
-        let (threads, closed_gate) = (thread_count(), GATE.write());
+        let threads = thread_count();
+        let closed_gate = GATE.write();
         let start = |_| {
             let frozen = Arc::new(AtomicBool::new(false));
             let is_frozen = Arc::clone(&frozen);

@@ -43,11 +43,13 @@ pub(super) fn sizes_cover_unpurged_records(ingest: &Client) -> TestResult {
 
 pub(super) fn names_survive_restart_but_not_deletion(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
-    let (name, uuid) = ("caf\u{e9} 'menu'", collection(1).to_string());
+    let name = "caf\u{e9} 'menu'";
+    let uuid = collection(1).to_string();
     for name in [name, name, "fork", "unused", &uuid] {
         assert_eq!(ingest.admin().name_collection(name)?, StreamId::named(name));
     }
-    let (source, fork) = (StreamId::named(name), StreamId::named("fork"));
+    let source = StreamId::named(name);
+    let fork = StreamId::named("fork");
     ingest.submit_embedding(source, &record(0))?;
     ingest.collection(source).fork(fork, LogOffset(1))?;
     ingest.collection(source).fork(collection(1), LogOffset(1))?;
@@ -78,7 +80,8 @@ pub(super) fn names_that_resemble_ids_are_names(ingest: &Client) -> TestResult {
         assert_eq!(ingest.collection(name).append(&records(0..1))?.first_log_offset, LogOffset(1));
     }
     names.sort_by_key(StreamName::id);
-    let (listed, expected) = (ingest.collections()?, names.iter().map(|name| (name.id(), name.name())));
+    let listed = ingest.collections()?;
+    let expected = names.iter().map(|name| (name.id(), name.name()));
     assert!(listed.iter().map(|entry| (entry.id, entry.name.as_deref())).eq(expected), "{listed:?}");
     Ok(())
 }
@@ -88,10 +91,12 @@ pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestR
     for (name, shown) in [(StreamName::from("orders"), "\"orders\"".to_owned()), (id.into(), id.to_string())]
     {
         let check = |error: Option<Error>, expected: &str| {
-            let (message, expected) = (error.unwrap().to_string(), expected.replace('@', &shown));
+            let message = error.unwrap().to_string();
+            let expected = expected.replace('@', &shown);
             assert!(message.contains(&expected), "expected {expected}, found {message}");
         };
-        let (orders, batch) = (ingest.collection(&name), records(0..3));
+        let orders = ingest.collection(&name);
+        let batch = records(0..3);
         let at = assigned_seq_ids(orders.append(&batch)?);
         let unwritten = |since| Condition::NoneWritten { ids: vec!["id 0".into()], since: LogOffset(since) };
         for (condition, expected) in [
@@ -118,7 +123,8 @@ pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestR
         check(cursor.advance(at[2]).err(), "of stream @ was rolled back");
 
         // Deleting a collection also deletes its stored name.
-        let (start, purged) = (|| Start::After(at[0]), "stream @ was purged");
+        let start = || Start::After(at[0]);
+        let purged = "stream @ was purged";
         let mut pull = orders.pull(start())?;
         let deleter = orders.clone();
         let options = fast_retries().start(start()).max_batch_records(1);

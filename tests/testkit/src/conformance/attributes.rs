@@ -37,7 +37,8 @@ pub(super) fn attributes_round_trip(backend: &mut dyn Backend) -> TestResult {
 }
 
 pub(super) fn attribute_limits_are_enforced(ingest: &Client) -> TestResult {
-    let (id, longest) = (collection(1), "k".repeat(255));
+    let id = collection(1);
+    let longest = "k".repeat(255);
     let exceeded = |key: &str, bytes: usize| match ingest.collection(id).set_attribute(key, vec![7; bytes]) {
         Err(Error::Log(LogError::Limit { resource, limit, .. })) => Some((resource, limit)),
         other => other.map(|()| None).unwrap(),
@@ -58,7 +59,8 @@ pub(super) fn attribute_limits_are_enforced(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn attributes_are_independent_of_records(ingest: &Client) -> TestResult {
-    let (source, fork) = (collection(1), collection(2));
+    let source = collection(1);
+    let fork = collection(2);
     ingest.collection(source).set_attribute("source", "")?;
     ingest.collection(fork).set_attribute("fork", "")?;
     let last = ingest.submit(1, 0..3)?[2];

@@ -77,7 +77,8 @@ pub(super) fn unsubscribe_waits_for_running_callback(ingest: &Client) -> TestRes
 fn check_unsubscribe_from_callback(ingest: &Client, delivery: Delivery) -> TestResult {
     // The ID is not known until `subscribe` returns.
     let id_cell = Arc::new(OnceLock::new());
-    let (callback_id, client) = (Arc::clone(&id_cell), ingest.clone());
+    let callback_id = Arc::clone(&id_cell);
+    let client = ingest.clone();
     let options = SubscribeOptions::new().delivery(delivery).max_batch_records(1);
     let mut subscriber = ingest.subscriber_with(1, options, move |_| {
         let id = callback_id.get().ok_or("called before anything was submitted")?;
@@ -100,7 +101,8 @@ pub(super) fn callback_can_unsubscribe_itself(ingest: &Client) -> TestResult {
 
 /// Checks that a callback can submit to both its own collection and another one.
 fn check_submit_from_callback(ingest: &Client, delivery: Delivery) -> TestResult {
-    let (client, options) = (ingest.clone(), SubscribeOptions::new().delivery(delivery));
+    let client = ingest.clone();
+    let options = SubscribeOptions::new().delivery(delivery);
     let mut subscriber = ingest.subscriber_with(1, options.clone(), move |records| {
         for offset in records.iter().map(|entry| entry.log_offset.0).filter(|offset| *offset < 10) {
             client.submit_embedding(collection(1), &record(offset + 1))?;
@@ -135,7 +137,8 @@ pub(super) fn inline_callback_can_unsubscribe_itself(ingest: &Client) -> TestRes
 pub(super) fn callback_can_subscribe(ingest: &Client) -> TestResult {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         ingest.submit(1, 0..3)?;
-        let (client, (tx, rx)) = (ingest.clone(), mpsc::channel());
+        let client = ingest.clone();
+        let (tx, rx) = mpsc::channel();
         let options = SubscribeOptions::new().delivery(delivery);
         let mut inner_options = Some(options.clone().start(SeqId(0)));
         let outer = ingest.subscriber_with(1, options, move |_| {
@@ -189,7 +192,8 @@ fn run_in_waker<T: Send + 'static>(
     ingest: &Client,
     task: impl FnOnce(&Client) -> T + Send + 'static,
 ) -> TestResult<T> {
-    let ((tx, rx), client) = (mpsc::channel(), ingest.clone());
+    let (tx, rx) = mpsc::channel();
+    let client = ingest.clone();
     let task: Task = Box::new(move || drop(tx.send(task(&client))));
     let waker = Waker::from(Arc::new(TaskWaker(Mutex::new(Some(task)))));
     for _ in 0..MAX_ATTEMPTS {
@@ -212,7 +216,9 @@ pub(super) fn submit_in_waker_returns(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn waker_can_unsubscribe_while_callback_submits(ingest: &Client) -> TestResult {
-    let (client, (tx, rx), (resume_tx, resume_rx)) = (ingest.clone(), mpsc::channel(), mpsc::channel());
+    let client = ingest.clone();
+    let (tx, rx) = mpsc::channel();
+    let (resume_tx, resume_rx) = mpsc::channel();
     let options = SubscribeOptions::new().delivery(Delivery::Threaded);
     let mut subscriber = ingest.subscriber_with(2, options, move |_| {
         tx.send(())?;

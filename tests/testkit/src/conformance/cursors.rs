@@ -341,7 +341,8 @@ pub(super) fn subscription_does_not_overwrite_a_reset(ingest: &Client) -> TestRe
     for (reset, expected) in RESETS {
         prepare_reset(ingest, &at)?;
         ingest.submit(1, 0..1)?;
-        let (client, (tx, rx)) = (ingest.clone(), std::sync::mpsc::channel());
+        let client = ingest.clone();
+        let (tx, rx) = std::sync::mpsc::channel();
         let options = SubscribeOptions::new().start(Start::cursor("c"));
         // The change happens between a delivery and the advance that follows it.
         let subscriber = ingest.subscriber_with(1, options, move |_| Ok(tx.send(reset(&client))?))?;
@@ -403,7 +404,8 @@ pub(super) fn opened_cursor_must_be_reopened_after_a_rollback(ingest: &Client) -
 
 pub(super) fn unopened_cursor_must_be_opened_after_a_rollback(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 5)?;
-    let (id, admin) = (collection(1), ingest.admin());
+    let id = collection(1);
+    let admin = ingest.admin();
     ingest.advance_cursor(id, "advanced", at[4])?;
     // This handle has not used the second cursor before it rolls it back.
     let generation = admin.cursor_state(id, "unused")?.generation;

@@ -64,7 +64,8 @@ fn check_subscribe_under_load(ingest: &Client, batches: u64) -> TestResult {
 
 pub(super) fn callback_never_runs_concurrently(ingest: &Client) -> TestResult {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
-        let (running, overlapped) = (AtomicBool::new(false), Arc::new(AtomicBool::new(false)));
+        let running = AtomicBool::new(false);
+        let overlapped = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&overlapped);
         let mut subscriber =
             ingest.subscriber_with(1, SubscribeOptions::new().delivery(delivery), move |_| {

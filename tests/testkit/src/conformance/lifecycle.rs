@@ -11,7 +11,9 @@ pub(super) fn calls_after_close_fail(ingest: &Client) -> TestResult {
     let at = ingest.fill(1, 3)?;
     ingest.advance_cursor(collection(1), "c", at[1])?;
     ingest.close()?;
-    let (id, name, options) = (collection(1), "c", AppendOptions::default());
+    let id = collection(1);
+    let name = "c";
+    let options = AppendOptions::default();
     let results = [
         ("submit_embeddings", ingest.submit_embeddings(id, &records(0..2)).map(drop)),
         ("empty submit_embeddings", ingest.submit_embeddings(id, &[]).map(drop)),

@@ -8,7 +8,8 @@ use super::{Backend, TestResult};
 
 /// Appends `count` records and consumes them as the guide describes. Returns how many it had to undo first.
 fn catch_up(backend: &dyn Backend, applied: &mut Vec<SeqId>, count: u64) -> usize {
-    let (before, appended) = (applied.len(), Client::new(backend).submit(1, 0..count).unwrap());
+    let before = applied.len();
+    let appended = Client::new(backend).submit(1, 0..count).unwrap();
     let records = loop {
         match backend.read_after(collection(1), applied.last().copied().unwrap_or_default()) {
             Err(Error::Log(LogError::Diverged { previous, .. })) => applied.retain(|id| *id <= previous),

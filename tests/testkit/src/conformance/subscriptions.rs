@@ -133,7 +133,8 @@ pub(super) fn other_collections_are_not_delivered(ingest: &Client) -> TestResult
 }
 
 pub(super) fn every_subscriber_receives_all_records(ingest: &Client) -> TestResult {
-    let (mut subscribers, mut assigned) = (Vec::new(), Vec::new());
+    let mut subscribers = Vec::new();
+    let mut assigned = Vec::new();
     for _ in 0..8 {
         let subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)))?;
         assigned.extend(ingest.submit(1, 0..5)?);

@@ -221,7 +221,9 @@ impl Client {
     ) -> Threads<T> {
         let barrier = Arc::new(Barrier::new(count as usize));
         let start = |n| {
-            let (client, barrier, task) = (self.clone(), Arc::clone(&barrier), task.clone());
+            let client = self.clone();
+            let barrier = Arc::clone(&barrier);
+            let task = task.clone();
             thread::spawn(move || {
                 barrier.wait();
                 task(&client, n)

@@ -106,7 +106,9 @@ impl Encoder {
                 _ => {
                     let mut checksum = RecordsChecksum::default();
                     checksum.add(stream, &payload);
-                    let (batch, first, last) = (Batch::one(&payload), location.clone(), location.clone());
+                    let batch = Batch::one(&payload);
+                    let first = location.clone();
+                    let last = location.clone();
                     let name = self.last.1.name().map(str::to_owned);
                     batches.push(StreamBatch { stream, name, batch, checksum, first, last });
                 }

@@ -83,7 +83,8 @@ impl<'a> Load<'a> {
         let mut position = InputPosition::default();
         let Some((_, end)) = self.last_batch else { return Ok(position) };
         let stored = InputPosition::record_count(end);
-        let (mut payload, mut last_stream) = (Vec::new(), StreamId::from_u128(0));
+        let mut payload = Vec::new();
+        let mut last_stream = StreamId::from_u128(0);
         while position.records() < stored {
             let Some(chunk) = chunks.next_chunk(|| false)? else {
                 if chunks.is_interrupted() {
@@ -93,7 +94,8 @@ impl<'a> Load<'a> {
                     )
                     .help("nothing was written; run the same command again"));
                 }
-                let (records, stored) = (quantity(position.records(), "record"), count(stored));
+                let records = quantity(position.records(), "record");
+                let stored = count(stored);
                 return Err(
                     self.changed(format!("it ends after {records}, but {stored} were already loaded"))
                 );

@@ -141,7 +141,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         log.collection(name).continue_at(LogOffset(first))?;
     }
 
-    let (baseline, started) = (log.log().map(|local| local.stats().commits), Instant::now());
+    let baseline = log.log().map(|local| local.stats().commits);
+    let started = Instant::now();
     let pipeline = Pipeline::new(&log, &load, start, &progress, acks);
     let (acked, result) = pipeline.run(&mut chunks, &encoder, args.producers as usize);
     // A server applies its own durability setting.
@@ -190,7 +191,8 @@ impl Args {
 /// Checks that every input can be opened, before the log is created or modified. Returns their total size, if
 /// all of them are regular files.
 fn check_inputs(args: &Args, names: &[OsString]) -> Result<Option<u64>, CliError> {
-    let (mut has_parquet, mut replaced) = (false, BTreeSet::new());
+    let mut has_parquet = false;
+    let mut replaced = BTreeSet::new();
     let check = |name: &OsString| {
         let bytes = input::check(name)?;
         if let Some(rows) = Rows::open(name, &args.columns)? {

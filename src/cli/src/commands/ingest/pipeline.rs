@@ -151,7 +151,8 @@ impl<'a> Pipeline<'a> {
             let started = Instant::now();
             position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
             last_sequence += 1;
-            let (producer, input_position) = (Some((self.load.producer, last_sequence)), position.encode());
+            let producer = Some((self.load.producer, last_sequence));
+            let input_position = position.encode();
             let options = AppendOptions { producer, input_position, ..AppendOptions::default() };
             match self.log.collection(batch.stream).submit((&batch.batch, &options)) {
                 Ok(submitted) if self.log.log().is_some() => pending.push((submitted, started)),

@@ -72,7 +72,8 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (log, last) = (&self.location, self.last_seq_id);
+        let log = &self.location;
+        let last = self.last_seq_id;
         if self.skipped_records > 0 {
             let skipped = quantity(self.skipped_records, "record");
             writeln!(f, "skipped {skipped} already loaded into {log}")?;
@@ -80,7 +81,8 @@ impl fmt::Display for Summary {
         let Some(first) = self.first_seq_id else {
             return writeln!(f, "nothing to append; {log} ends at SeqId {last}");
         };
-        let (records, batches) = (quantity(self.records, "record"), count(self.batches));
+        let records = quantity(self.records, "record");
+        let batches = count(self.batches);
         let plural = if self.batches == 1 { "" } else { "es" };
         writeln!(f, "appended {records} to {log} in {batches} batch{plural} (SeqIds {first} to {last})")?;
         let millis = |micros: Option<f64>| format!("{:.2} ms", micros.unwrap_or_default() / 1e3);

@@ -117,7 +117,8 @@ impl<'a> DirectoryReport<'a> {
         let mut row = |name: &str, value: String| row(f, name, value);
         let ahead = self.ahead_seconds();
         if ahead >= MAX_CLOCK_SKEW_SECS {
-            let (time, days) = (utc(self.log.stats().newest_unix_micros), quantity(ahead / 86_400, "day"));
+            let time = utc(self.log.stats().newest_unix_micros);
+            let days = quantity(ahead / 86_400, "day");
             row(
                 "clock",
                 format!(
@@ -142,7 +143,8 @@ impl<'a> DirectoryReport<'a> {
             let age = self.age_seconds(checkpoint);
             let age = age.map_or("at an unknown time".to_owned(), |age| format!("{age:.0} s ago"));
             let clean = if checkpoint.clean { " (clean shutdown)" } else { "" };
-            let (generation, last) = (checkpoint.generation, checkpoint.last_seq_id);
+            let generation = checkpoint.generation;
+            let last = checkpoint.last_seq_id;
             format!("generation {generation}, up to SeqId {last}, written {age}{clean}")
         });
         row("checkpoint", checkpoint.unwrap_or("none yet".into()))?;

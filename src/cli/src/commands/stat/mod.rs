@@ -118,7 +118,8 @@ impl<'a> Report<'a> {
 
     /// Returns a collection's total and live record counts, and its first and last SeqId.
     fn numbers(&self, CollectionInfo { id, status, .. }: &CollectionInfo) -> [Option<u64>; 4] {
-        let (total, live) = (status.log_offsets.end.previous().0, collection::live_records(status));
+        let total = status.log_offsets.end.previous().0;
+        let live = collection::live_records(status);
         let live = self.readable.get(id).map_or(live, |readable| live.min(*readable));
         [Some(total), Some(live), self.first_seq_ids.get(id).copied(), Some(status.newest_seq_id.0)]
     }
@@ -186,7 +187,9 @@ impl fmt::Display for Report<'_> {
                 0 => String::new(),
                 others => format!("; {} also affected", quantity(others as u64, "other cursor")),
             };
-            let (name, collection, upto) = (&first.cursor, &first.collection, first.purged_to_seq_id);
+            let name = &first.cursor;
+            let collection = &first.collection;
+            let upto = first.purged_to_seq_id;
             let lost = quantity(first.lost_records, "record");
             row(
                 f,
@@ -218,8 +221,8 @@ impl fmt::Display for Report<'_> {
 /// Reads the collections to count their records, since the log does not store how many it has lost.
 fn count_readable(log: &Ingest, collections: &[CollectionInfo]) -> Result<BTreeMap<StreamId, u64>, CliError> {
     let total = collections.iter().map(|entry| collection::live_records(&entry.status)).sum();
-    let (bar, mut counts) =
-        (progress::start("{bar:10} counting records, {eta} left", Some(total)), BTreeMap::new());
+    let bar = progress::start("{bar:10} counting records, {eta} left", Some(total));
+    let mut counts = BTreeMap::new();
     for entry in collections {
         let mut reader = RecordReader::open(log, Some(&entry.id.into()), Start::Oldest, None)?;
         let count = counts.entry(entry.id).or_default();

@@ -162,7 +162,8 @@ fn read_lines(
             }
             (Some(line), None) if !covers_unsynced(&line) => return Ok(None),
             (Some(line), last) if last.is_none_or(|last| last.seq_id.0 < line.seq_id) => {
-                let (seq_id, log_offset) = (SeqId(line.seq_id), LogOffset(line.log_offset));
+                let seq_id = SeqId(line.seq_id);
+                let log_offset = LogOffset(line.log_offset);
                 end.position += text.len() as u64;
                 end.last = Some(LastRecord { seq_id, log_offset });
                 text.clear();

@@ -217,7 +217,8 @@ impl Subscriber<'_> {
     /// Writes a record, or arranges to read it again if a power loss could still take it back.
     fn write(&mut self, record: &Record) -> Result<(), CliError> {
         if self.log.log().is_some_and(|log| record.seq_id > log.durable()) {
-            let (start, end) = (reader::Start::SeqId(record.seq_id), self.args.to.map(SeqId));
+            let start = reader::Start::SeqId(record.seq_id);
+            let end = self.args.to.map(SeqId);
             self.reader = RecordReader::open(self.log, Some(self.stream), start, end)?;
             self.awaits_sync = true;
             return Ok(());

@@ -63,7 +63,8 @@ pub(super) fn resolve(
     cursor: Option<&Cursor>,
     last: Option<&LastRecord>,
 ) -> Result<Start, CliError> {
-    let (stream, newest) = (&args.collection, status.committed);
+    let stream = &args.collection;
+    let newest = status.committed;
     if let Some(last) = last {
         log.collection(stream).log_offset_at(last.seq_id).map_err(|error| {
             match error.into() {
@@ -119,7 +120,10 @@ fn check_gap(
         ));
         return Ok(());
     }
-    let (file, name, position, end) = (path.display(), &cursor.name, cursor.seq_id, last.seq_id);
+    let file = path.display();
+    let name = &cursor.name;
+    let position = cursor.seq_id;
+    let end = last.seq_id;
     let message = format!(
         "{file} ends at SeqId {end}, but cursor {name:?} is at SeqId {position}; resuming would skip records"
     );

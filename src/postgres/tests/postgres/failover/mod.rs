@@ -104,7 +104,8 @@ fn survives_partitioned_primary() {
 #[test]
 #[ignore = "needs three nodes"]
 fn rolled_back_record_is_never_read() {
-    let (cluster, schema) = (Cluster::start(), schema());
+    let cluster = Cluster::start();
+    let schema = schema();
     let deadline = Duration::from_secs(3);
     let [reader, writer] = [30 * deadline, deadline].map(|deadline| cluster.connect(&schema, deadline));
     // These writes can be repeated, in case a busy machine makes them miss the deadline.
@@ -114,7 +115,8 @@ fn rolled_back_record_is_never_read() {
     };
     reader.submit_embedding(collection(1), &record("before")).unwrap();
     retry_timeouts(deadline, || write(1, "before"));
-    let (primary, standbys) = (cluster.primary(), cluster.standbys());
+    let primary = cluster.primary();
+    let standbys = cluster.standbys();
     // Otherwise Patroni would remove the standbys from the quorum, and neither could be promoted.
     cluster.nodes.control("pause", primary);
     standbys.iter().for_each(|node| cluster.nodes.control("kill", *node));

@@ -42,16 +42,17 @@ impl Workload {
     /// Starts eight writers and four subscribers, split across two handles.
     pub(super) fn start(cluster: &Cluster) -> Workload {
         let ingests: Vec<_> = (0..2).map(|_| cluster.connect("log", Duration::from_secs(30))).collect();
-        let (flags, acks) =
-            (Arc::new(Flags::default()), Arc::new(Mutex::new((Instant::now(), Duration::ZERO))));
+        let flags = Arc::new(Flags::default());
+        let acks = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
         let start_subscriber = |n: usize| {
             let id = n as u64 % COLLECTIONS;
             (id, subscribe(&ingests[n / 2], collection(id.into())))
         };
         let subscribers = (0..4).map(start_subscriber).collect();
         let writers = (0..WRITERS).map(|writer| {
-            let (ingest, flags, acks) =
-                (ingests[writer as usize % 2].clone(), Arc::clone(&flags), Arc::clone(&acks));
+            let ingest = ingests[writer as usize % 2].clone();
+            let flags = Arc::clone(&flags);
+            let acks = Arc::clone(&acks);
             thread::spawn(move || write(&ingest, writer, &flags, &acks))
         });
         let writers = writers.collect();
@@ -75,7 +76,8 @@ impl Workload {
 
     /// Waits for the next acknowledgement.
     pub(super) fn wait_for_ack(&self) {
-        let (now, deadline) = (Instant::now(), Instant::now() + Duration::from_secs(90));
+        let now = Instant::now();
+        let deadline = Instant::now() + Duration::from_secs(90);
         while self.acks.lock().0 < now {
             assert!(Instant::now() < deadline, "timed out waiting for an acknowledgement");
             thread::sleep(Duration::from_millis(10));

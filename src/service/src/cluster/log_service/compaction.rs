@@ -128,7 +128,8 @@ pub(super) async fn report_deleted(
         return Err(invalid_argument("topology_name is not supported"));
     }
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
-    let (sysdb, mut ids) = (cluster.reconciler.sysdb()?, ids.collect::<Result<HashSet<_>, _>>()?);
+    let sysdb = cluster.reconciler.sysdb()?;
+    let mut ids = ids.collect::<Result<HashSet<_>, _>>()?;
     // A report alone must not purge a collection that is still in use.
     for chunk in Vec::from_iter(ids.iter().copied()).chunks(sysdb::IDS_PER_CALL) {
         sysdb.ask_live(chunk).await?.keys().for_each(|id| _ = ids.remove(id));

@@ -254,7 +254,9 @@ impl<'a> LogScan<'a> {
         freed: &mut ControlState,
         can_restart: bool,
     ) -> Result<bool> {
-        let (mut expected_seq, mut next, mut reloads) = (1, 0, 0);
+        let mut expected_seq = 1;
+        let mut next = 0;
+        let mut reloads = 0;
         while let Some(slot) = slots.get(next) {
             // The open handle keeps the file readable even if it is removed.
             let file = file_ops::find(self.storage, &slot.name);

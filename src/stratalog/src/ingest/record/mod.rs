@@ -372,7 +372,8 @@ impl OperationRecord {
 /// use stratalog::Batch;
 /// use stratalog::ingest::{EmbeddingRef, Operation, OperationRecord, OperationRef};
 ///
-/// let (ids, vectors) = (["a", "b"], [0.5f32, 1.0, -0.5, 2.0]);
+/// let ids = ["a", "b"];
+/// let vectors = [0.5f32, 1.0, -0.5, 2.0];
 /// let mut batch = Batch::new();
 /// for (id, vector) in ids.iter().zip(vectors.chunks(2)) {
 ///     let record = OperationRef::new(Operation::Upsert, id).embedding(EmbeddingRef::F32(vector));
@@ -408,7 +409,11 @@ impl<'a> OperationRef<'a> {
     /// Creates a record with all optional fields unset.
     #[must_use]
     pub fn new(operation: Operation, id: &'a str) -> Self {
-        let (encoding, embedding, document, uri, metadata) = Default::default();
+        let encoding = Default::default();
+        let embedding = Default::default();
+        let document = Default::default();
+        let uri = Default::default();
+        let metadata = Default::default();
         OperationRef { id, operation, encoding, embedding, document, uri, metadata }
     }
 

@@ -375,7 +375,8 @@ impl RecycledFiles {
         if Arc::get_mut(segment).is_none_or(|segment| !segment.prepare_for_recycling(capacity)) {
             return Ok(false);
         }
-        let (name, free_name) = (segment.name(), names::free(segment.base()));
+        let name = segment.name();
+        let free_name = names::free(segment.base());
         // An error here either recurs when the caller deletes the file, or leaves a file for recovery to
         // delete.
         let Ok(Some(file)) = storage.reuse(name, &free_name) else { return Ok(false) };

@@ -102,7 +102,8 @@ impl SpaceReserve {
         {
             // In a copied directory the file may be hard-linked, which fails the open, or sparse, which
             // `reuse` repairs.
-            let (storage, mut file) = (&reserve.storage, reserve.file.lock());
+            let storage = &reserve.storage;
+            let mut file = reserve.file.lock();
             let bytes = storage.open(RESERVE, Access::Write).and_then(|file| file.size()).unwrap_or(0);
             if (1..=file.target_bytes).contains(&bytes) && storage.reuse(RESERVE, RESERVE).is_ok() {
                 file.bytes = bytes;
@@ -123,7 +124,8 @@ impl SpaceReserve {
 
     /// Resizes the file for a log that consists of `segments`.
     pub(crate) fn resize_for(&self, segments: &[Arc<Segment>]) {
-        let (mut sizes, mut log_bytes) = (recent_sizes(self.storage.as_ref(), segments), 0);
+        let mut sizes = recent_sizes(self.storage.as_ref(), segments);
+        let mut log_bytes = 0;
         while self.volume_bytes.is_some()
             && log_bytes < BASE_BYTES
             && let Some(size) = sizes.next()

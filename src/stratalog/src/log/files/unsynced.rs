@@ -283,7 +283,8 @@ mod tests {
 
     /// Returns a queue of segments with ten records each, and their shared sync counter.
     fn setup(segments: u64, fail_at: u64) -> (UnsyncedFiles, Arc<AtomicU64>) {
-        let (files, syncs) = (UnsyncedFiles::new(u64::MAX), Arc::default());
+        let files = UnsyncedFiles::new(u64::MAX);
+        let syncs = Arc::default();
         push_mocks(&files, 0..segments, &syncs, fail_at, Arc::new(|| ()));
         (files, syncs)
     }
@@ -321,8 +322,10 @@ mod tests {
 
     #[test]
     fn sync_excess_does_not_wait_for_sync_all() {
-        let ((files, syncs), watermarks) = (setup(0, 0), AtomicWatermarks::new(0));
-        let (appender, (started, has_started)) = (std::thread::current().id(), mpsc::channel());
+        let (files, syncs) = setup(0, 0);
+        let watermarks = AtomicWatermarks::new(0);
+        let appender = std::thread::current().id();
+        let (started, has_started) = mpsc::channel();
         // Until `sync_excess` has returned, `sync_all` pauses in each file.
         let pause = Arc::new(parking_lot::Mutex::new(()));
         let paused = Arc::clone(&pause);
@@ -346,8 +349,10 @@ mod tests {
 
     #[test]
     fn sync_all_ignores_files_that_are_added_meanwhile() {
-        let (files, watermarks) = (Arc::new(UnsyncedFiles::new(u64::MAX)), AtomicWatermarks::new(0));
-        let (writer, next) = (Arc::downgrade(&files), AtomicU64::new(10));
+        let files = Arc::new(UnsyncedFiles::new(u64::MAX));
+        let watermarks = AtomicWatermarks::new(0);
+        let writer = Arc::downgrade(&files);
+        let next = AtomicU64::new(10);
         let add_file = move || {
             let index = next.fetch_add(1, Ordering::Relaxed);
             push_mocks(&writer.upgrade().unwrap(), index..index + 1, &Arc::default(), 0, Arc::new(|| ()));

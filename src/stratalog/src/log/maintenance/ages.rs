@@ -72,7 +72,8 @@ impl Reading {
     /// Adds this reading to `ages`, given that at least `micros` have passed since the previous one, and perhaps
     /// `downtime` more.
     fn add_to(self, ages: &mut Ages, micros: i64, downtime: i64) {
-        let (start, end) = (ages.elapsed, ages.elapsed.saturating_add(micros.max(0)));
+        let start = ages.elapsed;
+        let end = ages.elapsed.saturating_add(micros.max(0));
         let clock_offset = ages.unix_micros.saturating_sub(start).min(self.unix_micros.saturating_sub(end));
         (ages.elapsed, ages.uptime, ages.unix_micros) = (end, self.uptime, self.unix_micros);
         if downtime > 0 || ages.intervals.last().is_none_or(|last| last.last_seq < self.committed) {
@@ -93,7 +94,8 @@ fn merge_intervals(intervals: &mut Vec<Interval>, now: i64) {
         (index, (newer.end as f64 - older.start as f64 + newer.downtime as f64) / (age + 1.0))
     });
     if let Some((index, _)) = costs.min_by(|a, b| a.1.total_cmp(&b.1)) {
-        let (older, newer) = (intervals.remove(index), &mut intervals[index]);
+        let older = intervals.remove(index);
+        let newer = &mut intervals[index];
         (newer.start, newer.clock_offset) = (older.start, newer.clock_offset.min(older.clock_offset));
         newer.downtime = newer.downtime.saturating_add(older.downtime);
     }
@@ -109,7 +111,9 @@ impl AgeTracker {
     pub(crate) fn expired_end(&self, source: &RecordSource, age_micros: i64) -> Result<u64> {
         let mut state = self.state.lock();
         let ages = &self.update(&mut state)?.ages;
-        let (mut first, mut downtime, mut oldest) = (1, 0i64, None);
+        let mut first = 1;
+        let mut downtime = 0i64;
+        let mut oldest = None;
         let clock_offset = ages.unix_micros.saturating_sub(ages.elapsed);
         let mut lowest_offset = clock_offset;
         for interval in ages.intervals.iter().rev() {
@@ -177,7 +181,8 @@ impl AgeTracker {
     /// Loads the state if necessary, and adds a reading to it.
     fn update<'a>(&self, slot: &'a mut Option<State>) -> Result<&'a mut State> {
         let state = slot.take().map_or_else(|| self.load(), Ok)?;
-        let (state, now) = (slot.insert(state), Reading::now(&self.store));
+        let state = slot.insert(state);
+        let now = Reading::now(&self.store);
         let micros = now.uptime.saturating_sub(state.ages.uptime);
         now.add_to(&mut state.ages, micros, 0);
         Ok(state)

@@ -162,8 +162,9 @@ impl Checkpointer {
         let timer = Timer::start();
         for _ in 0..MAX_ATTEMPTS {
             let pending = self.capture(clean)?;
-            let (next_seq, appended_bytes, rollbacks) =
-                (pending.header.next_seq, pending.appended_bytes, pending.rollbacks);
+            let next_seq = pending.header.next_seq;
+            let appended_bytes = pending.appended_bytes;
+            let rollbacks = pending.rollbacks;
             let result = self.write_pending(pending, copies);
             let mut state = self.appender.lock();
             if let Ok(Some(checkpoint)) = result {
@@ -282,7 +283,8 @@ impl Checkpointer {
         };
         let appended_bytes = self.appender.signals.checkpoint.begin();
         let producers = state.sequencer.producers.freeze();
-        let (rollbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
+        let rollbacks = state.sequencer.rollbacks;
+        let barrier = state.stage_barrier();
         Ok(PendingCheckpoint { header, rollbacks, dirty_streams, table, producers, barrier, appended_bytes })
     }
 }

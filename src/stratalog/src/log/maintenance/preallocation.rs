@@ -90,7 +90,8 @@ impl WriteRate {
         if Duration::from_micros(now_micros.abs_diff(start)) < RATE_PERIOD {
             return None;
         }
-        let (bytes, was_idle) = (written - written_before, self.idle_at == written);
+        let bytes = written - written_before;
+        let was_idle = self.idle_at == written;
         self.period = (bytes > 0).then_some((now_micros, written));
         if bytes == 0 {
             self.idle_at = written;

@@ -231,7 +231,8 @@ impl RetentionEnforcer {
             [(&current.up_to_cursors, up_to_cursors, false), (&current.past_cursors, past_cursors, true)];
         let stream_sizes = stream_sizes
             .get_or_insert_with(|| StreamSizes::new(&[current.up_to_cursors, current.past_cursors]));
-        let (mut complete, mut any_purged) = (Ok(true), false);
+        let mut complete = Ok(true);
+        let mut any_purged = false;
         for (retention, expired, past_cursors) in policies {
             let dropped = PurgeCounts::default();
             let mut round = RetentionRound {
@@ -246,7 +247,8 @@ impl RetentionEnforcer {
             let result = round.apply(retention, has_new_commits.then_some(&mut *stream_sizes));
             self.dropped.fetch_add(round.dropped.records, Ordering::Relaxed);
             self.unconsumed.fetch_add(round.dropped.unconsumed, Ordering::Relaxed);
-            let (records, unconsumed) = (round.dropped.records, round.dropped.unconsumed);
+            let records = round.dropped.records;
+            let unconsumed = round.dropped.unconsumed;
             telemetry::retention_records(records);
             telemetry::unconsumed_records(unconsumed);
             if unconsumed > 0 {
@@ -617,7 +619,8 @@ impl LogSize {
             metadata.read().live_ranges_after(stream, expired)
         };
         for segment in store.segments().iter().rev() {
-            let (base, end) = (segment.base(), segment.end_seq());
+            let base = segment.base();
+            let end = segment.end_seq();
             if end > scan.base || end <= self.cutoff || segment.is_empty() {
                 continue;
             }
@@ -830,8 +833,9 @@ mod tests {
     /// Enforces `retention` and returns the number of remaining records and the number of rounds.
     fn enforce(retention: &Retention, unlimited_time: bool) -> (usize, u32) {
         let log = build_log();
-        let (mut stream_sizes, mut expired, mut rounds) =
-            (StreamSizes::new(&[*retention]), ExpiredRecords::default(), 1);
+        let mut stream_sizes = StreamSizes::new(&[*retention]);
+        let mut expired = ExpiredRecords::default();
+        let mut rounds = 1;
         let mut run_round = || {
             let mut round = RetentionRound {
                 enforcer: &log.engine.retention,

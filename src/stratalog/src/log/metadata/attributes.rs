@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn total_size_is_limited_until_space_is_released() {
-        let (mut attributes, stream) = (Attributes::default(), StreamId::from_u128(1));
+        let mut attributes = Attributes::default();
+        let stream = StreamId::from_u128(1);
         attributes.encoded_bytes = MAX_TOTAL_BYTES - attribute_bytes("a", &[1; 16]);
         attributes.set(stream, "a", Some(&[1; 16]));
         attributes.plan(stream, "a", Some(&[2; 16])).unwrap();

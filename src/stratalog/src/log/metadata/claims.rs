@@ -260,7 +260,8 @@ pub(crate) async fn advance_async(
     seq_id: SeqId,
 ) -> Result<Cursor> {
     for _ in 0..MAX_ATTEMPTS {
-        let (first, second) = ((store.clone(), name.to_owned()), (store.clone(), name.to_owned()));
+        let first = (store.clone(), name.to_owned());
+        let second = (store.clone(), name.to_owned());
         let condition = move || ClaimedCursor::new(&*first.0, stream, &first.1).condition();
         let condition = crate::pool::unblock(condition)?.await?;
         let advance =

@@ -159,7 +159,8 @@ impl Metadata {
     pub(crate) fn purged_error(&self, stream: StreamId, upto: Point) -> Error {
         let slowest = self.control.read().slowest_cursor(&stream).map(|(_, point)| point);
         let past_cursor = slowest.is_some_and(|slowest| slowest.seq < upto.seq);
-        let (seq_id, log_offset) = (SeqId(upto.seq), LogOffset(upto.log_offset));
+        let seq_id = SeqId(upto.seq);
+        let log_offset = LogOffset(upto.log_offset);
         // A reader of the whole log has no handle that could supply the name.
         let stream =
             match self.control.read().attributes().get(stream, attributes::NAME_KEY).map(str::from_utf8) {

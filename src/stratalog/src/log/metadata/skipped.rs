@@ -32,7 +32,8 @@ pub(crate) fn first_seq(storage: &dyn Storage, unused: u64, last_micros: i64) ->
         return now;
     }
     // At least one SeqId is skipped, and the frame that records the jump takes another.
-    let (lowest, last) = (unused + 2, last_micros.unsigned_abs());
+    let lowest = unused + 2;
+    let last = last_micros.unsigned_abs();
     let random_jump = || RANDOM_JUMP.start + storage.random() % (RANDOM_JUMP.end - RANDOM_JUMP.start);
     if !PLAUSIBLE_MICROS.contains(&now) {
         lowest + random_jump()

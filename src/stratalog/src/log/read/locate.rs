@@ -35,8 +35,8 @@ impl Located {
 #[inline]
 pub(super) fn locate(source: &RecordSource, stream: StreamId, log_offset: u64) -> Result<Option<Located>> {
     let control = source.metadata.read();
-    let (purged, part) =
-        (control.purge_point(&stream).unwrap_or_default(), control.part(&stream, log_offset));
+    let purged = control.purge_point(&stream).unwrap_or_default();
+    let part = control.part(&stream, log_offset);
     drop(control);
     if log_offset <= purged.log_offset {
         return Ok(None);
@@ -73,7 +73,8 @@ impl Search<'_> {
         if self.starts_later(segments.last())? == Some(false) {
             return self.load();
         }
-        let (source, key) = (self.source, (self.stream, self.log_offset));
+        let source = self.source;
+        let key = (self.stream, self.log_offset);
         let state =
             source.committed_stream(self.stream).filter(|state| self.log_offset < state.next_log_offset);
         let Some(state) = state else { return Ok(None) };

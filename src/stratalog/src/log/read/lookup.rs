@@ -75,7 +75,8 @@ pub(crate) fn read_stream_record(
     if let Ok(Some(Located { view, frame, index })) = locate(source, stream, log_offset.0)
         && let Ok((start, len)) = view.nth_record(&frame, index as usize)
     {
-        let (seq_id, unix_micros) = (SeqId(frame.header.first_seq + index), frame.header.unix_micros);
+        let seq_id = SeqId(frame.header.first_seq + index);
+        let unix_micros = frame.header.unix_micros;
         return Ok(Some(Record {
             seq_id,
             stream,

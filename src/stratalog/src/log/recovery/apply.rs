@@ -141,7 +141,9 @@ pub(crate) fn apply(
     }
     if let Some(torn) = &replay.end.torn {
         let copied_to = reserve.with_fallback(|| quarantine_torn_tail(storage, torn))?;
-        let (file, position, bytes) = (names::segment(torn.base), torn.position, torn.bytes);
+        let file = names::segment(torn.base);
+        let position = torn.position;
+        let bytes = torn.bytes;
         report.torn_tail = Some(TornTail { file, position, bytes, copied_to });
     }
     let last = replay.segments.last().filter(|_| !clean).map(|last| last.base);
@@ -222,7 +224,9 @@ fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) ->
         let mut scanner = Scanner::new(file.as_ref(), &name, source.salt, BadBlocks::Fail)?;
         let end_position =
             reserve.with_fallback(|| rewrite_unsynced(storage, &mut scanner, &name, run, &header))?;
-        let (base, salt, end_seq) = (header.base, header.salt, last.next_seq);
+        let base = header.base;
+        let salt = header.salt;
+        let end_seq = last.next_seq;
         segments.push(ScannedSegment { base, salt, end_seq, end_position });
         replay.end.durable = replay.end.durable.max(header.durable_upto);
     }

@@ -104,7 +104,8 @@ pub(crate) fn list_copy(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
 
 /// Returns `true` if `names` includes `ORIGIN.tmp` but not `ORIGIN`, which marks an incomplete snapshot.
 pub(crate) fn is_incomplete_snapshot<'a>(names: impl Iterator<Item = &'a str>) -> bool {
-    let (mut has_marker, mut has_origin) = (false, false);
+    let mut has_marker = false;
+    let mut has_origin = false;
     for name in names {
         has_marker |= name.strip_suffix(TEMP_SUFFIX) == Some(names::ORIGIN);
         has_origin |= name == names::ORIGIN;
@@ -275,13 +276,16 @@ fn inspect_freed_segment(files: LogFiles<'_>, base: u64, state: &ControlState) -
     // Frames beyond the freed range were copied to a later segment.
     let end = state.freed_range_at(base).map_or(base, |(_, end)| end);
     let mut scanner = Scanner::new(file.as_ref(), &name, header.salt, files.bad_blocks)?;
-    let (mut expected_seq, mut position, mut is_contiguous) = (base, DATA_START, true);
+    let mut expected_seq = base;
+    let mut position = DATA_START;
+    let mut is_contiguous = true;
     while expected_seq < end {
         let next = scanner
             .next_header(position, |frame| frame.first_seq >= expected_seq && frame.first_seq < end)?;
         let Some((frame_position, frame)) = next else { break };
         is_contiguous &= frame_position == position && (frame.first_seq == expected_seq || header.rewritten);
-        let (stream, seq) = (frame.stream, frame.next_seq() - 1);
+        let stream = frame.stream;
+        let seq = frame.next_seq() - 1;
         if frame.kind == Kind::Batch
             && state.live_ranges(&stream).overlaps(frame.first_log_offset, Point::end_of(&frame))
         {

@@ -132,7 +132,8 @@ pub(crate) fn retry_conflicts<T>(
     storage: &dyn Storage,
     mut attempt: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let (mut last_error, mut repeats) = (String::new(), 0);
+    let mut last_error = String::new();
+    let mut repeats = 0;
     for _ in 0..MAX_CONFLICTS {
         match attempt() {
             Ok(Some(value)) => return Ok(value),

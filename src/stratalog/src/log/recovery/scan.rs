@@ -259,13 +259,15 @@ impl<'a> Scan<'a> {
     /// Validates and collects a frame's control records. The caller applies those that are committed.
     fn replay_controls(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
         let content = current.scanner.frame_content(current.position, header)?;
-        let (name, position) = (current.name, current.position);
+        let name = current.name;
+        let position = current.position;
         let mut after_gap = false;
         for (seq, (offset, _, bytes)) in (header.first_seq..).zip(raw_records(header, content)) {
             let to_error = |error| invalid_control_error(name, position + offset, error);
             let control = Control::decode_at(bytes, seq).map_err(to_error)?;
             after_gap |= matches!(control, Control::Skipped { .. });
-            let (stream, point) = (control.stream(), control.point());
+            let stream = control.stream();
+            let point = control.point();
             // A fork or a gap moves the end of a stream without a batch.
             let last_seq =
                 if let Control::Fork(_) = control { Some(seq) } else { after_gap.then_some(point.seq) };
@@ -305,7 +307,8 @@ impl<'a> Scan<'a> {
         let expected = streams.next_log_offset(&header.stream);
         let actual = header.first_log_offset;
         if actual != expected {
-            let (expected, actual) = (LogOffset(expected), LogOffset(actual));
+            let expected = LogOffset(expected);
+            let actual = LogOffset(actual);
             return Err(Error::log_offset_mismatch(
                 current.name,
                 current.position,
@@ -357,7 +360,8 @@ impl<'a> Scan<'a> {
         }
         if self.mode == ScanMode::Recover {
             if let Decision::Torn { bytes } = decision {
-                let (base, position) = (current.header.base, current.position);
+                let base = current.header.base;
+                let position = current.position;
                 self.replay.end.torn = Some(Truncation { base, position, bytes });
             }
             self.replay.end.unreachable = self.segments.iter().copied().skip(current.index + 1).collect();

@@ -133,7 +133,8 @@ impl<'a> SnapshotBuilder<'a> {
 
     /// Transfers the segments and captures the metadata. Returns `None` if the writer interfered.
     fn try_capture(&mut self) -> Result<Option<SnapshotState>> {
-        let (source, read_mode) = (self.transfer.source, self.log.store.context.read_mode);
+        let source = self.transfer.source;
+        let read_mode = self.log.store.context.read_mode;
         self.log.records.check_open()?;
         self.log.records.refresh()?;
         let durable = self.sync_writer()?;
@@ -228,7 +229,8 @@ impl<'a> SnapshotBuilder<'a> {
     fn find_end(&self, newest: Option<&Checkpoint>) -> Result<SnapshotEnd> {
         let log = self.log;
         log.records.refresh()?;
-        let (location, last_seq) = (log.store.segments.end(), Some(log.store.last_visible_seq()));
+        let location = log.store.segments.end();
+        let last_seq = Some(log.store.last_visible_seq());
         // Ignore the salt of an empty segment, whose file may be replaced by one with the same base.
         let last =
             log.store.segments().last().filter(|last| last.base() == location.0 && !last.is_empty()).cloned();

@@ -65,7 +65,8 @@ fn check_name(source: &dyn Storage, path: &Path) -> Result<()> {
     if !is_inside_log || !name.is_some_and(is_reserved) {
         return Ok(());
     }
-    let (expected, found) = ("another name inside the log's directory", "a name reserved for log files");
+    let expected = "another name inside the log's directory";
+    let found = "a name reserved for log files";
     Err(Error::InvalidDestination {
         directory: path.display().to_string(),
         expected,
@@ -114,7 +115,8 @@ pub(crate) fn size(storage: &dyn Storage) -> Result<u64> {
 
 /// Deletes a snapshot that has failed. Unrelated files are left in place.
 fn remove_all(storage: &dyn Storage) -> Result<()> {
-    let (entries, marker) = (file_ops::list(storage)?, temporary(ORIGIN));
+    let entries = file_ops::list(storage)?;
+    let marker = temporary(ORIGIN);
     if entries.iter().any(|entry| entry.name == ORIGIN) {
         file_ops::rename(storage, ORIGIN, &marker)?;
         file_ops::sync_directory(storage)?;
@@ -143,7 +145,8 @@ fn with_permissions_of<T>(
     if let Some(files) = common_permissions(source)? {
         // A directory that was prepared for a user or group other than root must be usable by them.
         let choose = |prepared, inherited| if target.is_new || prepared == 0 { inherited } else { prepared };
-        let (uid, gid) = (choose(existing.uid, files.uid), choose(existing.gid, files.gid));
+        let uid = choose(existing.uid, files.uid);
+        let gid = choose(existing.gid, files.gid);
         target.init_file_permissions(Permissions { uid, gid, ..files });
     }
     if !target.is_new {

@@ -11,7 +11,8 @@ use crate::sync::{Instant, Mutex, thread};
 
 pub(crate) fn start(appender: &Arc<Appender>, pool: &Pool) {
     // The task never runs twice at once, so this lock is never contended.
-    let (shared, timer) = (Arc::clone(appender), Mutex::new(IdleTimer::default()));
+    let shared = Arc::clone(appender);
+    let timer = Mutex::new(IdleTimer::default());
     appender.committer.start(pool, move || run(&shared, &mut timer.lock()));
 }
 
@@ -76,7 +77,8 @@ struct IdleTimer {
 impl IdleTimer {
     /// Returns `None` once the log has been idle for long enough.
     fn time_until_witness(&mut self, appender: &Appender, state: &WriteState) -> Option<Duration> {
-        let (next_seq, delay) = (state.sequencer.next_seq, appender.options.witness_delay);
+        let next_seq = state.sequencer.next_seq;
+        let delay = appender.options.witness_delay;
         let Some((_, since)) = self.quiet_since.filter(|(seq, _)| *seq == next_seq && state.is_idle()) else {
             self.quiet_since = Some((next_seq, Instant::now()));
             return Some(delay);

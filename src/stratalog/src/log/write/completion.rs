@@ -47,7 +47,8 @@ impl GroupCompletion {
             return;
         }
         state.outcome = Some(Outcome { next_seq, error });
-        let (blocked_threads, wakers) = (state.blocked_threads, std::mem::take(&mut state.wakers));
+        let blocked_threads = state.blocked_threads;
+        let wakers = std::mem::take(&mut state.wakers);
         drop(state);
         if blocked_threads > 0 {
             self.state.notify_all();

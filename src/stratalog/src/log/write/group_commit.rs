@@ -379,7 +379,8 @@ impl Appender {
         if append.batch.is_empty() {
             return Ok(Progress::Empty);
         }
-        let (bytes, limit) = (append.queued_bytes(), self.options.queue_bytes);
+        let bytes = append.queued_bytes();
+        let limit = self.options.queue_bytes;
         let staged = if state.waiting.is_empty() && state.has_room(bytes, limit) {
             Some(self.stage(state, append)?)
         } else {
@@ -412,7 +413,8 @@ impl Appender {
         state.check_conditions(append, self.options.max_producers)?;
         let stream = stream.id();
         self.request_witness(state);
-        let (stamp, new_salt) = (self.stamp(), || self.new_salt());
+        let stamp = self.stamp();
+        let new_salt = || self.new_salt();
         if let Some(name) = name.filter(|_| !state.names_in_flight.contains_key(&stream)) {
             let control =
                 self.writer.metadata.read().attributes().plan(stream, NAME_KEY, Some(name.as_bytes()));
@@ -694,7 +696,8 @@ impl Appender {
         body: &[u8],
     ) -> Result<Appended> {
         state.leader.begin();
-        let (mut active, encoded) = (state.target.active.take(), mem::take(&mut state.header_buffer));
+        let mut active = state.target.active.take();
+        let encoded = mem::take(&mut state.header_buffer);
         drop(state);
 
         let guard = PanicGuard { appender: self, group: None };
@@ -739,7 +742,8 @@ impl Appender {
     #[cold]
     fn reject<'a>(&'a self, mut state: WriteGuard<'a>, error: Error) -> WriteGuard<'a> {
         state.leader.begin();
-        let (group, next_seq) = (state.take_group(), self.store.watermarks.committed() + 1);
+        let group = state.take_group();
+        let next_seq = self.store.watermarks.committed() + 1;
         let failure = Some(WriteFailure { error, poison: false });
         self.finish(state, group, WriteProgress { next_seq, bytes: 0, sync_time: None, failure })
     }
@@ -748,7 +752,8 @@ impl Appender {
     pub(crate) fn poison(&self, cause: Error) -> Error {
         let cause = cause.in_directory(|| self.store.storage().name());
         event!(ERROR, "the log rejects writes until it is reopened", error = cause);
-        let (error, mut state) = (cause.poisoned(), self.lock());
+        let error = cause.poisoned();
+        let mut state = self.lock();
         state.stopped = Some(error.clone());
         state.fail_waiting(&error);
         self.group_finished.notify_all();

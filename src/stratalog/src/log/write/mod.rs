@@ -274,7 +274,8 @@ mod tests {
     #[test]
     fn last_position_matches_iterator() {
         for count in [0, 1, 2, 100] {
-            let (first_seq_id, first_log_offset) = (SeqId(7), LogOffset(3));
+            let first_seq_id = SeqId(7);
+            let first_log_offset = LogOffset(3);
             let appended = Appended::new(first_seq_id, first_log_offset, count);
             assert_eq!(appended.last_seq_id(), appended.seq_ids().last(), "{count} records");
             assert_eq!(appended.last_log_offset(), appended.log_offsets().last(), "{count} records");

@@ -215,7 +215,8 @@ impl GroupWriter {
 
     /// Writes the leading chunks of a large `part` and starts their writeback. Returns the remaining bytes.
     fn write_early<'a>(&self, active: &ActiveSegment, part: &'a [u8]) -> Result<&'a [u8], WriteFailure> {
-        let (mut rest, mut start) = (part, active.position);
+        let mut rest = part;
+        let mut start = active.position;
         while part.len() as u64 > WRITEBACK_BYTES
             && let end = (start + 1).next_multiple_of(WRITEBACK_BYTES)
             && let Some((chunk, tail @ [_, ..])) = rest.split_at_checked((end - start) as usize)
@@ -297,7 +298,8 @@ impl GroupWriter {
         let recoverable = |error| WriteFailure { error, poison: false };
         let fatal =
             |operation, file: &str, e| WriteFailure { error: Error::io(operation, file, e), poison: true };
-        let (store, storage) = (&*self.store, self.store.storage());
+        let store = &*self.store;
+        let storage = self.store.storage();
         let name = names::segment(roll.base);
         self.limit_unsynced()?;
         let replace_guard = store.unsynced.begin_replace(roll.base);
@@ -351,7 +353,8 @@ impl GroupWriter {
             ZeroFiller::new(file.as_ref(), spare.capacity)
         };
         let may_map = store.context.read_mode == ReadMode::Mapped;
-        let (position, checked_upto) = (DATA_START, store.unsynced.unit_bytes());
+        let position = DATA_START;
+        let checked_upto = store.unsynced.unit_bytes();
         *active = Some(ActiveSegment { segment, open, file, position, checked_upto, zero_filler, may_map });
         if !roll.control_only {
             store.reserve.grow(spare.capacity);
@@ -613,7 +616,10 @@ mod tests {
 
     #[test]
     fn blocks_are_zero_filled_once() {
-        let (mut filler, mut end, mut filled_upto, mut fills) = (new_filler(), BLOCK_BYTES, BLOCK_BYTES, 0);
+        let mut filler = new_filler();
+        let mut end = BLOCK_BYTES;
+        let mut filled_upto = BLOCK_BYTES;
+        let mut fills = 0;
         while end + 5_000 < CAPACITY {
             end += 5_000;
             let len = filler.next_fill(5_000, end);

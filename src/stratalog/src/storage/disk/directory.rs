@@ -93,7 +93,8 @@ impl Directory {
         if !metadata.is_dir() {
             return Err(Error::NotALog { directory: display_path, found: "a file".into() });
         }
-        let (file_system, counts_links) = (FileSystem::detect(&handle), metadata.nlink() > 0);
+        let file_system = FileSystem::detect(&handle);
+        let counts_links = metadata.nlink() > 0;
         Ok(Directory {
             file_system,
             counts_links,
@@ -184,7 +185,8 @@ impl Directory {
 
     /// Opens the directory that is now at this one's original path, if it is a different one.
     pub(super) fn replacement(&self) -> Option<Directory> {
-        let (old, new) = (rustix::fs::fstat(&self.handle).ok()?, rustix::fs::stat(&self.absolute_path).ok()?);
+        let old = rustix::fs::fstat(&self.handle).ok()?;
+        let new = rustix::fs::stat(&self.absolute_path).ok()?;
         let is_same = (old.st_dev, old.st_ino) == (new.st_dev, new.st_ino);
         if is_same { None } else { Self::open(&self.absolute_path).ok() }
     }

@@ -225,7 +225,8 @@ impl StorageFile for DiskFile {
             Err(error) if is_mmap_unavailable(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let (base, len) = (map.as_ptr(), map.len());
+        let base = map.as_ptr();
+        let len = map.len();
         let owner: Arc<dyn Any + Send + Sync> = Arc::new((map, reservation));
         // SAFETY: `owner` keeps the mapping alive, and moving it does not change the mapped address.
         Ok(Some(unsafe { Mapping::new(base, len, owner) }))

@@ -170,7 +170,8 @@ pub(crate) fn pinned_bytes(directory: &File) -> u64 {
         path.parent() == Some(&directory) && path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")
     };
     let maps = fs::read("/proc/self/maps").unwrap_or_default();
-    let (maps, mut sizes) = (String::from_utf8_lossy(&maps), BTreeMap::new());
+    let maps = String::from_utf8_lossy(&maps);
+    let mut sizes = BTreeMap::new();
     for (inode, len, _) in maps.lines().filter_map(parse_mapping).filter(|(.., path)| is_removed(path)) {
         sizes.entry(inode).and_modify(|longest| *longest = len.max(*longest)).or_insert(len);
     }

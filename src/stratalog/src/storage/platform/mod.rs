@@ -39,7 +39,8 @@ mod tests {
     #[test]
     fn matches_std_metadata() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, handle) = (directory.path(), File::open(directory.path()).unwrap());
+        let path = directory.path();
+        let handle = File::open(directory.path()).unwrap();
         std::fs::write(path.join("file"), b"12345").unwrap();
         std::fs::hard_link(path.join("file"), path.join("second")).unwrap();
         std::os::unix::fs::symlink("file", path.join("link")).unwrap();

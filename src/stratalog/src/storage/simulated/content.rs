@@ -33,7 +33,8 @@ impl Image {
         let len = self.len.saturating_sub(position).min(buffer.len());
         buffer = &mut buffer[..len];
         while !buffer.is_empty() {
-            let (index, start) = (position / BLOCK_BYTES, position % BLOCK_BYTES);
+            let index = position / BLOCK_BYTES;
+            let start = position % BLOCK_BYTES;
             let n = (BLOCK_BYTES - start).min(buffer.len());
             let (chunk, rest) = buffer.split_at_mut(n);
             match self.blocks.get(index).and_then(Option::as_ref) {

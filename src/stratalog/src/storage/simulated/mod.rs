@@ -333,7 +333,8 @@ impl StorageFile for SimulatedFile {
 
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
         let mut disk = self.storage.disk.lock();
-        let (start, end) = (position as usize, position as usize + bytes.len());
+        let start = position as usize;
+        let end = position as usize + bytes.len();
         let growth = end.saturating_sub(self.content_mut(&mut disk)?.len());
         let result = disk.count_call().and_then(|()| disk.reserve(growth as u64));
         let part = match result {

@@ -170,7 +170,8 @@ impl Directory {
     }
 
     pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let (source, target) = (self.join(from), self.join(to));
+        let source = self.join(from);
+        let target = self.join(to);
         retry(|| {
             let _names = self.names.lock();
             self.settle(from)?;
@@ -198,7 +199,8 @@ impl Directory {
 
     /// Finishes an interrupted replacement of `name` if the new file is in place, and undoes it otherwise.
     fn settle(&self, name: &str) -> io::Result<()> {
-        let (path, replaced) = (self.join(name), self.replaced(name));
+        let path = self.join(name);
+        let replaced = self.replaced(name);
         if !fs::exists(&replaced)? {
             Ok(())
         } else if fs::exists(&path)? {

@@ -54,7 +54,8 @@ fn check(succeeded: BOOL) -> io::Result<()> {
 
 /// Returns the number of hard links to `file`, or 0 if it will be deleted when it is closed.
 pub(super) fn links(file: &File) -> io::Result<u32> {
-    let (mut info, size) = (FILE_STANDARD_INFO::default(), size_of::<FILE_STANDARD_INFO>() as u32);
+    let mut info = FILE_STANDARD_INFO::default();
+    let size = size_of::<FILE_STANDARD_INFO>() as u32;
     // SAFETY: The handle is open, and the buffer has the type and size that this class requires.
     check(unsafe {
         GetFileInformationByHandleEx(file.as_raw_handle(), FileStandardInfo, (&raw mut info).cast(), size)
@@ -85,7 +86,8 @@ pub(super) fn reopen_for_writing(file: &File) -> io::Result<File> {
 /// Returns the name of the file system that contains `file`, such as `NTFS`.
 pub(super) fn file_system(file: &File) -> io::Result<String> {
     let mut name = [0; MAX_PATH as usize + 1];
-    let (handle, len) = (file.as_raw_handle(), name.len() as u32);
+    let handle = file.as_raw_handle();
+    let len = name.len() as u32;
     // SAFETY: The handle is open, the buffer holds `len` characters, and the other outputs are optional.
     check(unsafe {
         let unused = null_mut();
@@ -97,7 +99,8 @@ pub(super) fn file_system(file: &File) -> io::Result<String> {
 /// Returns the size and free space of the volume that contains `directory`, within the user's quota.
 pub(super) fn space(directory: &Path) -> io::Result<Space> {
     let path: Vec<u16> = directory.as_os_str().encode_wide().chain([0]).collect();
-    let (mut available_bytes, mut total_bytes) = (0, 0);
+    let mut available_bytes = 0;
+    let mut total_bytes = 0;
     // SAFETY: The path is null-terminated, and the last output is optional.
     check(unsafe { GetDiskFreeSpaceExW(path.as_ptr(), &mut available_bytes, &mut total_bytes, null_mut()) })?;
     Ok(Space { total_bytes, available_bytes })

@@ -93,6 +93,8 @@ pub(super) fn record(u: &mut Unstructured<'_>) -> Result<OperationRecord> {
         Some(embedding) => Some(embedding.encoding()),
         None => *u.choose(&[None, Some(Encoding::Float32), Some(Encoding::Int32)])?,
     };
-    let (id, document, uri) = (text(u)?, option(u, text)?, option(u, text)?);
+    let id = text(u)?;
+    let document = option(u, text)?;
+    let uri = option(u, text)?;
     Ok(OperationRecord { id, operation, encoding, embedding, document, uri, metadata: option(u, metadata)? })
 }

@@ -188,8 +188,10 @@ fn any_f32_round_trips() {
 #[test]
 fn any_envelope_round_trips() {
     arbtest(|u| {
-        let (collection, seq_id): (Option<String>, _) = (u.arbitrary()?, u.arbitrary()?);
-        let (log_offset, unix_micros) = (u.arbitrary()?, u.arbitrary()?);
+        let collection: Option<String> = u.arbitrary()?;
+        let seq_id = u.arbitrary()?;
+        let log_offset = u.arbitrary()?;
+        let unix_micros = u.arbitrary()?;
         let envelope = Envelope { collection: collection.as_deref(), seq_id, log_offset, unix_micros };
         let line = parse(&write(envelope, &OperationRecord::delete("a")));
         assert_eq!(line.envelope(), envelope);

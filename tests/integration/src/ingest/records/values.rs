@@ -111,7 +111,8 @@ fn metadata_preserves_order_and_rejects_duplicates() {
 
 #[test]
 fn metadata_equality_depends_on_order() {
-    let (mut a, mut b) = (Metadata::new(), Metadata::new());
+    let mut a = Metadata::new();
+    let mut b = Metadata::new();
     a.set("x", 1i64).set("y", 2i64);
     b.set("y", 2i64).set("x", 1i64);
     assert_ne!(a, b);

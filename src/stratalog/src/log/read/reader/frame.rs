@@ -83,7 +83,8 @@ impl CurrentFrame {
 
     /// Returns the SeqId and log offset of the next record, if it is in this frame and in the range.
     pub(super) fn next_position(&self) -> Option<(u64, u64)> {
-        let (header, index) = (&self.frame.header, self.next as u64);
+        let header = &self.frame.header;
+        let index = self.next as u64;
         (self.next < self.stop).then(|| (header.first_seq + index, header.first_log_offset + index))
     }
 

@@ -232,7 +232,8 @@ impl Reader {
     /// # use stratalog::{Log, LogOffset, StreamId};
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
-    /// let (draft, published) = (StreamId::named("draft"), StreamId::named("published"));
+    /// let draft = StreamId::named("draft");
+    /// let published = StreamId::named("published");
     /// log.stream(draft).append(["hello"])?;
     /// log.stream(draft).fork(published, LogOffset(1))?;
     /// assert_eq!(log.reader(..)?.with_forks().count(), 2);
@@ -271,7 +272,9 @@ impl Reader {
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
     /// # log.stream(StreamId::from_u128(1)).append(["hello"])?;
-    /// let (mut reader, mut matches, mut bytes) = (log.reader(..)?, Vec::new(), 0);
+    /// let mut reader = log.reader(..)?;
+    /// let mut matches = Vec::new();
+    /// let mut bytes = 0;
     /// while let Some(record) = reader.next_ref()? {
     ///     bytes += record.payload.len();
     ///     if record.payload.starts_with(b"hello") {
@@ -596,7 +599,8 @@ impl Reader {
             }
             Cause::Lost => {
                 let header = &location.current.frame.header;
-                let (found, passed) = (header.first_log_offset, self.next_seq..header.first_seq);
+                let found = header.first_log_offset;
+                let passed = self.next_seq..header.first_seq;
                 let expected =
                     LogOffset(if stream.offset_known { stream.next_log_offset } else { found - 1 });
                 stream.next_log_offset = found;
@@ -736,7 +740,8 @@ impl Reader {
             Cause::Lost => {}
         }
         let Some(state) = state else { return corruption.map_or(Ok(()), Err) };
-        let (id, first_missing) = (stream.id, LogOffset(stream.next_log_offset));
+        let id = stream.id;
+        let first_missing = LogOffset(stream.next_log_offset);
         stream.next_log_offset = state.next_log_offset;
         self.finished |= stream.next_log_offset >= stream.end_log_offset;
         corruption.map_or(Ok(()), Err)?;
@@ -1089,14 +1094,15 @@ mod tests {
                 let batch = Batch::one(&n.to_le_bytes().repeat(200));
                 log.stream(StreamId::from_u128(u128::from(n % 2))).append(&batch).unwrap();
             }
-            let (all_records, stream) =
-                (read_all(log.reader(..).unwrap()), read_all(log.stream(STREAM).read(..).unwrap()));
+            let all_records = read_all(log.reader(..).unwrap());
+            let stream = read_all(log.stream(STREAM).read(..).unwrap());
             let segments = log.engine.store.segments();
             assert!(segments.len() > 3);
 
             // Advance each reader to the middle of the second segment.
             let second = segments[1].base();
-            let (seq_id, log_offset) = (SeqId(second + 5), LogOffset(second / 2 + 5));
+            let seq_id = SeqId(second + 5);
+            let log_offset = LogOffset(second / 2 + 5);
             let readers = [
                 (log.reader(..), second + 10),
                 (log.reader(seq_id..), 10),
