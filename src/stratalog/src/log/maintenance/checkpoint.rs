@@ -102,7 +102,8 @@ impl Checkpointer {
 
     /// Updates the witness file if it is behind, unless it was written within [`WITNESS_INTERVAL`].
     pub(crate) fn update_witness(&self) -> Result<()> {
-        let (storage, (_, written_at)) = (self.store.storage(), *self.witnessed.lock());
+        let storage = self.store.storage();
+        let (_, written_at) = *self.witnessed.lock();
         let age = || Duration::from_micros(storage.uptime_micros().abs_diff(written_at));
         if !self.has_unwitnessed() || age() < WITNESS_INTERVAL {
             return Ok(());

@@ -138,8 +138,8 @@ impl Reclaimer {
             return Ok(0);
         }
         let mut pending = deferred::lock(&self.pending_removals);
-        let (purges, (last_base, _)) =
-            (self.deferred_purges.load(Ordering::SeqCst), self.store.segments.end());
+        let purges = self.deferred_purges.load(Ordering::SeqCst);
+        let (last_base, _) = self.store.segments.end();
         self.complete_at.store(0, Ordering::SeqCst);
         let mut dead = self.dead_segments()?;
         // Large checkpoints are only written early if that frees enough space.

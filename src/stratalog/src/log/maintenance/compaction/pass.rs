@@ -63,7 +63,10 @@ pub(super) struct Pass<'a> {
     pub(super) report: CompactReport,
     /// The errors of the segments that this pass has found damaged.
     pub(super) damaged: BTreeMap<SegmentRange, Error>,
-    /// Whether the pass has left work to a later one.
+    pub(super) copied_bytes: u64,
+    /// Whether the pass has left groups that are worth a rewrite.
+    pub(super) has_backlog: bool,
+    /// Whether a later pass has to examine segments again, or for the first time.
     has_postponed: bool,
     /// The segments that were not rewritten because their group has changed. A repeated run takes only these.
     conflicts: Vec<SegmentRange>,
@@ -84,13 +87,15 @@ impl<'a> Pass<'a> {
             changed: BTreeSet::new(),
             report: CompactReport::default(),
             damaged: BTreeMap::new(),
+            copied_bytes: 0,
+            has_backlog: false,
             has_postponed: false,
             conflicts: Vec::new(),
         }
     }
 
     pub(super) fn is_unfinished(&self) -> bool {
-        self.has_postponed || !self.conflicts.is_empty()
+        self.has_backlog || self.has_postponed || !self.conflicts.is_empty()
     }
 
     fn note_conflict(&mut self, group: &[Candidate]) {
@@ -292,7 +297,7 @@ impl<'a> Pass<'a> {
         let mut freed = 0;
         groups.retain(|group| {
             let is_needed = copied < PASS_BYTES || freed < self.goal_bytes;
-            self.has_postponed |= !is_needed;
+            self.has_backlog |= !is_needed;
             copied += live_bytes(group);
             freed += wasted_bytes(group);
             is_needed
@@ -358,6 +363,7 @@ impl<'a> Pass<'a> {
     }
 
     fn count_rewrite(&mut self, group: &[Candidate], sources: u64, merged: &Segment) {
+        self.copied_bytes += live_bytes(group);
         self.report.rewritten += sources;
         self.report.merged += sources - 1;
         let old_bytes = file_bytes(group);

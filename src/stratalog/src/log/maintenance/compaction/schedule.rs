@@ -1,8 +1,9 @@
 //! Decides when the next background pass runs.
 //!
-//! A pass is due a second after the previous one, or as soon as [`PASS_BYTES`] have been appended. Compaction therefore
-//! takes little from a slow writer, and keeps up with a fast one.
+//! Bytes set the pace. After a single large purge, the backlog is copied at [`COPY_BYTES_PER_SECOND`], which takes little
+//! from the writers. If purges keep coming, a pass is due whenever [`PASS_BYTES`] have been appended, and frees as much.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
@@ -10,11 +11,14 @@ use crate::log::maintenance::compaction::pass::{PASS_BYTES, Scope};
 use crate::log::maintenance::report_error;
 use crate::sync::Instant;
 
-/// The delay before each pass of a log that is written slowly, and before the first retry.
+/// The rate at which a backlog is copied while the log is being written.
+const COPY_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
+
+/// The minimum delay before a pass that appends have not made due, and before the first retry.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The delay between retries doubles up to this limit.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The longest delay before a pass. The delay between retries doubles up to this limit.
+const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// The requests for a pass, and the outcome of the last one.
 ///
@@ -23,8 +27,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 pub(super) struct Schedule {
     request: Option<Scope>,
     interval_end: Instant,
-    /// The value of `appended` at the start of the last pass.
-    appended_before: u64,
+    /// The appended bytes that the next pass has to make up for.
+    owed: Range<u64>,
+    /// Whether the last pass has left groups that are worth a rewrite.
+    has_backlog: bool,
     /// When to repeat a failed pass, or to try unreadable segments again.
     retry_at: Option<Instant>,
     backoff: Duration,
@@ -37,7 +43,8 @@ impl Schedule {
         Schedule {
             request: None,
             interval_end: Instant::now() + PASS_INTERVAL,
-            appended_before: 0,
+            owed: 0..0,
+            has_backlog: false,
             retry_at: None,
             backoff: PASS_INTERVAL,
             outcome: Ok(None),
@@ -48,11 +55,25 @@ impl Schedule {
         self.request = self.request.max(Some(scope));
     }
 
+    /// Requests a pass for new garbage.
+    pub(super) fn note_purge(&mut self, scope: Scope, appended: u64) {
+        self.request(scope);
+        self.owed.end = self.owed.end.max(appended);
+    }
+
+    /// Requests a pass for segments that have been sealed or freed. Appends alone do not speed up the work on a backlog.
+    pub(super) fn note_segments(&mut self, appended: u64) {
+        self.request(Scope::Sealed);
+        if !self.has_backlog {
+            self.owed.end = self.owed.end.max(appended);
+        }
+    }
+
     /// Returns when the next pass is due, or `None` if there is nothing to do.
-    pub(super) fn next_pass(&self, appended: u64) -> Option<Instant> {
+    pub(super) fn next_pass(&self) -> Option<Instant> {
         if self.request.is_none() || self.outcome.is_err() {
             self.retry_at
-        } else if self.is_busy(appended) {
+        } else if self.is_busy() {
             Some(Instant::now())
         } else {
             Some(self.interval_end)
@@ -60,8 +81,8 @@ impl Schedule {
     }
 
     /// Returns whether the writers have made a pass due before its interval has ended.
-    pub(super) fn is_busy(&self, appended: u64) -> bool {
-        appended.saturating_sub(self.appended_before) >= PASS_BYTES && Instant::now() < self.interval_end
+    pub(super) fn is_busy(&self) -> bool {
+        self.owed.end - self.owed.start >= PASS_BYTES && Instant::now() < self.interval_end
     }
 
     /// Makes a pending retry due at once.
@@ -69,14 +90,22 @@ impl Schedule {
         self.retry_at = self.retry_at.map(|_| Instant::now());
     }
 
-    /// Takes the pending request. Returns its scope and the bytes appended since the previous pass.
-    pub(super) fn start_pass(&mut self, appended: u64) -> Option<(Scope, u64)> {
+    /// Takes the pending request. Returns its scope and the number of bytes to free.
+    pub(super) fn start_pass(&mut self) -> Option<(Scope, u64)> {
         if self.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.request(Scope::Unreadable);
         }
         let scope = self.request.take()?;
-        let before = std::mem::replace(&mut self.appended_before, appended);
-        Some((scope, appended.saturating_sub(before)))
+        let goal_bytes = self.owed.end - self.owed.start;
+        self.owed.start = self.owed.end;
+        Some((scope, goal_bytes))
+    }
+
+    /// Sets the delay after a pass that has copied `contended_bytes` in competition with appends.
+    pub(super) fn pace(&mut self, contended_bytes: u64, has_backlog: bool) {
+        let delay = Duration::from_secs_f64(contended_bytes as f64 / COPY_BYTES_PER_SECOND);
+        self.interval_end = Instant::now() + delay.clamp(PASS_INTERVAL, MAX_DELAY);
+        self.has_backlog = has_backlog;
     }
 
     /// Records the outcome of a pass, and reports a failure that is new or has been retried.
@@ -93,10 +122,9 @@ impl Schedule {
             self.backoff = PASS_INTERVAL;
         } else if self.retry_at.is_none() {
             self.retry_at = Some(now + self.backoff);
-            self.backoff = MAX_BACKOFF.min(self.backoff * 2);
+            self.backoff = MAX_DELAY.min(self.backoff * 2);
             should_report = true;
         }
-        self.interval_end = now + PASS_INTERVAL;
         self.outcome = outcome;
         if should_report && let Some(error) = self.error() {
             report_error("compaction", &error);
@@ -118,10 +146,24 @@ mod tests {
     #[test]
     fn appends_make_a_pass_due() {
         let mut schedule = Schedule::new();
-        assert_eq!(schedule.next_pass(PASS_BYTES), None);
-        schedule.request(Scope::Active);
-        assert_eq!(schedule.next_pass(PASS_BYTES - 1), Some(schedule.interval_end));
-        assert!(schedule.next_pass(PASS_BYTES).unwrap() <= Instant::now());
+        assert_eq!(schedule.next_pass(), None);
+        schedule.note_purge(Scope::Active, PASS_BYTES - 1);
+        assert_eq!(schedule.next_pass(), Some(schedule.interval_end));
+        schedule.note_segments(PASS_BYTES);
+        assert!(schedule.next_pass().unwrap() <= Instant::now());
+    }
+
+    #[test]
+    fn backlog_is_paced_until_a_purge_adds_to_it() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new();
+        schedule.pace(64 << 20, true);
+        schedule.note_segments(1 << 30);
+        assert!(schedule.next_pass().unwrap() >= start + Duration::from_secs(4));
+        assert_eq!(schedule.start_pass(), Some((Scope::Sealed, 0)));
+        schedule.note_purge(Scope::Sealed, 1 << 30);
+        assert!(schedule.next_pass().unwrap() <= Instant::now());
+        assert_eq!(schedule.start_pass(), Some((Scope::Sealed, 1 << 30)));
     }
 
     #[test]
@@ -130,11 +172,11 @@ mod tests {
         for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
             let start = Instant::now();
             schedule.finish_pass(Err(Error::io("write", "file", ErrorKind::StorageFull.into())));
-            schedule.request(Scope::Sealed);
-            let failed_at = schedule.next_pass(u64::MAX).unwrap() - Duration::from_secs(seconds);
+            schedule.note_purge(Scope::Sealed, schedule.owed.end + PASS_BYTES);
+            let failed_at = schedule.next_pass().unwrap() - Duration::from_secs(seconds);
             assert!((start..=Instant::now()).contains(&failed_at));
             schedule.skip_backoff();
-            assert_eq!(schedule.start_pass(0), Some((Scope::Unreadable, 0)));
+            assert_eq!(schedule.start_pass(), Some((Scope::Unreadable, PASS_BYTES)));
         }
     }
 }
