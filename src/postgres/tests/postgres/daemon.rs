@@ -11,7 +11,9 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
-/// Knows every collection, and has compacted none.
+use crate::support::{A, B};
+
+/// Knows every collection but `A` and `B`, which the tests use through the native API. It has compacted none.
 struct EmptySysDb;
 
 #[tonic::async_trait]
@@ -21,7 +23,8 @@ impl SysDb for EmptySysDb {
         request: Request<GetCollectionsRequest>,
     ) -> Result<Response<GetCollectionsResponse>, Status> {
         let ids = request.into_inner().ids_filter.unwrap_or_default().ids.into_iter();
-        let collections = ids.map(|id| Collection { id, ..Collection::default() }).collect();
+        let known = ids.filter(|id| *id != A.to_string() && *id != B.to_string());
+        let collections = known.map(|id| Collection { id, ..Collection::default() }).collect();
         Ok(Response::new(GetCollectionsResponse { collections }))
     }
 

@@ -99,6 +99,7 @@ impl Fences {
             }
             let work = Box::pin(Arc::clone(self).check_and_fence(view));
             let Some(result) = self.tasks.run(id, work).await else {
+                self.state.metrics.record_failed_fence();
                 return Err(status::try_again(
                     "too many collections are waiting for chroma_sysdb, or the service is stopping",
                 )
