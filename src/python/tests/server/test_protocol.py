@@ -216,6 +216,22 @@ def test_routes_limits_and_cors(serve, tmp_path):
     assert front.http.get(f"{path}/count").json() == 1
 
 
+def test_oversized_filter_does_not_reach_chroma(serve):
+    front = serve()
+    notes = front.client().create_collection("notes")
+    notes.add("a", [1], {"k": 1})
+    pid = front.chroma().pid
+    for route in ("get", "query", "delete"):
+        for name, term in {"where": {"k": 1}, "where_document": {"$contains": "text"}}.items():
+            body = {"query_embeddings": [[1]], name: {"$or": [term] * 20_000}}
+            reply = front.http.post(f"{COLLECTIONS}/{notes.id}/{route}", json=body)
+            assert reply.is_error and f"{name} is too large" in reply.text
+    malformed = {"ids": ["{" * 2000], "where": {"$or": 1}}
+    assert front.http.post(f"{COLLECTIONS}/{notes.id}/get", json=malformed).status_code == 400
+    assert notes.get(["a", "{" * 2000], where={"k": 1})["ids"] == ["a"]
+    assert front.chroma().pid == pid
+
+
 def test_tenants_and_databases(serve):
     front = serve()
     admin = front.client()._admin_client

@@ -137,6 +137,30 @@ def test_hidden_damage_that_chroma_notices(file, data, no_delays):
         check(client, expected)
 
 
+@pytest.mark.parametrize("file", ["chroma.sqlite3", "data_level0.bin"])
+def test_hidden_damage_gets_no_new_checksum(file, data, no_delays):
+    with connect(data) as client:
+        main = client.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}})
+        main.add(["a", "b"], [[7, 1], [2, 3]], documents=["<intact>", "b"])
+        expected = contents(client)["main"]["a"]
+    value = b"<intact>" if file == files.SQLITE else np.float32([7, 1]).tobytes()
+    hide(next(data.glob(f"cache/**/{file}")), lambda old: old.replace(value, b"<rotten>"))
+    with connect(data) as client:
+        client.get_collection("main").add(["c", "d"], [[4, 5], [6, 7]])
+    with connect(data) as client:
+        assert contents(client)["main"]["a"] == expected
+
+
+def test_hidden_damage_is_remembered_if_the_log_cannot_replace_the_cache(data, monkeypatch):
+    with connect(data) as client:
+        client.create_collection("main").add("a", [1], documents="<intact>")
+    hide(data / "cache" / files.SQLITE, lambda old: old.replace(b"<intact>", b"<rotten>"))
+    monkeypatch.setattr("stratalog.chroma.store.history.History.is_readable", lambda _: False)
+    for _ in range(2):
+        with pytest.raises(Exception, match="cannot replace the cache"), connect(data) as client:
+            client.create_collection("other")
+
+
 def test_repair_cures_a_zeroed_vector(data):
     with connect(data) as client:
         expected = populate(client, data)

@@ -34,9 +34,9 @@ from ..store.child import Child
 from ..store.engine import DATABASE as CACHE
 from ..store.locks import POLL_SECONDS
 from ..store.store import Store
-from ..store.validation import check_collection_metadata, check_name
+from ..store.validation import MAX_FILTER_DEPTH, check_collection_metadata, check_filters, check_name
 from .http import Bodies, Call, Message, Receive, RefusalError, Reply, ReplyError
-from .payloads import Delete, Modification, Named, Payload, PayloadError, Write, parse
+from .payloads import Delete, Filters, Modification, Named, Payload, PayloadError, Write, parse
 
 logger = logging.getLogger("stratalog")
 
@@ -222,11 +222,17 @@ class Api:
         payload = await _run(self._writers, self._parse, Delete, call, "delete", Delete.checked)
         key = _key(collection)
         if payload.has_filter:
+            await self._check_filters(call)
             await self._until(partial(self._store.read_obstacle, key, 0), call.deadline)
         delete = partial(self._store.delete, key, deadline=call.deadline, **dict(payload))
         return Reply.json(
             {"deleted": await _run(self._waiters if payload.has_filter else self._writers, delete)}
         )
+
+    async def _check_filters(self, call: Call) -> None:
+        """Refuse a filter that could crash Chroma. Each condition is an object, so few bodies need parsing."""
+        if call.body.count(b"{") > MAX_FILTER_DEPTH:
+            await _run(self._waiters, lambda: check_filters(dict(parse(Filters, call))))
 
     def _parse(self, kind: type[Payload], call: Call, route: str, convert: Callable[[Payload], T]) -> T:
         """Parse the body of a write. If it is malformed, raise Chroma's description of that."""
@@ -244,6 +250,7 @@ class Api:
 
     async def _read(self, method: str, route: str, call: Call, collection: str, **_: str) -> Reply:
         """Read as ``Store.read`` does, but occupy no thread during a long wait or a leased read."""
+        await self._check_filters(call)
         read = Read(lambda id: self._ask(method, f"/{id}/{route}", call), partial(_ids, call))
         store, key = self._store, _key(collection)
         seq_id = store.visible(key)

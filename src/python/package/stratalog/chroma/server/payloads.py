@@ -64,12 +64,17 @@ class Write(BaseModel, strict=True):
         return records
 
 
-class Delete(BaseModel, strict=True):
+class Filters(BaseModel, strict=True):
+    """The filters in the body of ``get``, ``query`` and ``delete``."""
+
+    where: Any = None
+    where_document: Any = None
+
+
+class Delete(Filters):
     """The body of ``delete``."""
 
     ids: list[str] | None = None
-    where: Any = None
-    where_document: Any = None
     limit: Annotated[int, Field(ge=0, lt=2**32)] | None = None
 
     @property

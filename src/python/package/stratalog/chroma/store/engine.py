@@ -151,6 +151,7 @@ class Engine:
         self._pid = os.getpid()
         self._system: System | None = None
         self._counted: set[str] = set()
+        self._verified: set[str] = set()
 
     @convert_panics()
     def start(self) -> None:
@@ -318,6 +319,8 @@ class Engine:
         """Call ``function``, which sends ``count`` writes. If Chroma saves the index, make that durable."""
         if not self.is_intact(state):
             raise DamageError("its index files were changed")
+        if state.unsaved + count >= state.threshold:
+            self._verify_index(state)
         if state.id not in self._counted:
             # The first read repeats Chroma's queue. After a write, that would count towards the threshold twice.
             self.count(state.id)
@@ -328,6 +331,14 @@ class Engine:
         return state._replace(
             files=files.sync_index(self.directory / state.directory), unsaved=0, checksum=None
         )
+
+    def _verify_index(self, state: CollectionState) -> None:
+        """Compare an index with its checksum before a save, after which damage would get a valid one."""
+        if state.checksum is not None and state.id not in self._verified:
+            index = self.directory / state.directory
+            if state.checksum != files.checksum(index, files.INDEX_FILES, lambda _: None):
+                raise DamageError("its index files are damaged")
+            self._verified.add(state.id)
 
     @convert_panics()
     def _send(self, id: str, records: Sequence[LogRecord | Write]) -> None:

@@ -80,7 +80,8 @@ def _depth(condition: object) -> int:
     """Return the depth of a filter in SQL, where ``[a, b, c]`` becomes ``(a OR b) OR c``."""
     depth = 0
     if isinstance(condition, dict):
-        for term in condition.get("$and") or condition.get("$or") or ():
+        terms = condition.get("$and") or condition.get("$or")
+        for term in terms if isinstance(terms, list | tuple) else ():
             depth = max(depth, _depth(term)) + 1
     return depth
 
