@@ -36,7 +36,7 @@ use crate::log::Record;
 /// log open until then, so close the log explicitly before reopening it.
 #[must_use = "streams do nothing unless polled"]
 pub struct BatchStream {
-    /// This is `None` once the stream has ended.
+    /// The pending read, or `None` once the stream has ended.
     next: Option<NextBatch>,
     position: SeqId,
 }

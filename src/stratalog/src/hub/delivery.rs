@@ -30,7 +30,10 @@ enum Outcome {
     Preempted,
     /// A partial batch is waiting for more records until the given time.
     Lingering(Instant),
+    /// The callback or the cursor update failed, which counts towards `max_attempts`.
     Failed(String),
+    /// A read failed. It is retried with the same backoff, but without a limit.
+    Unreadable(String),
     /// User code returned a [`PermanentError`].
     Rejected(String),
     /// The backend is unreachable. This is retried indefinitely and does not count as a failed attempt.
@@ -119,6 +122,7 @@ fn deliver_batches(
             }
         };
         task.retry_end = None;
+        task.attempts = 0;
         task.reader.advance(last.seq_id);
         let is_partial = count < records.len();
         if is_partial {
@@ -210,8 +214,8 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
         Error::Closed => Outcome::Terminated(Termination::Closed),
         error if error.is_unavailable() => Outcome::Unreachable(error.to_string()),
         // An operator may fix the file, and the cancellation belongs to the caller of an inline delivery.
-        error @ (Error::Io { .. } | Error::Cancelled) => Outcome::Failed(error.to_string()),
-        error if error.kind() == ErrorKind::Retry => Outcome::Failed(error.to_string()),
+        error @ (Error::Io { .. } | Error::Cancelled) => Outcome::Unreadable(error.to_string()),
+        error if error.kind() == ErrorKind::Retry => Outcome::Unreadable(error.to_string()),
         // Retrying cannot restore corrupt or purged records, and continuing would silently skip them.
         error => {
             subscription.record_failed_attempt(error.to_string());
@@ -249,6 +253,7 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         Err(error) => return Err(Outcome::Failed(describe(error))),
     }
     task.pending_cursor = None;
+    task.attempts = 0;
     subscription.mark_stored();
     state.scheduler().notify_position_waiters();
     if subscription.options.purge
@@ -263,9 +268,10 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
 fn finish(
     state: &HubState,
     subscription: &Subscription,
-    task: Box<Task>,
+    mut task: Box<Task>,
     outcome: Outcome,
 ) -> Option<Box<Task>> {
+    let retry = subscription.options.retry;
     let mut next = match outcome {
         Outcome::CaughtUp => Ok(Yield::Idle),
         Outcome::Preempted => Ok(Yield::Queued),
@@ -279,9 +285,17 @@ fn finish(
             subscription.record_error(message);
             Ok(Yield::Backoff(UNREACHABLE_BACKOFF))
         }
+        Outcome::Unreadable(message) => {
+            Ok(Yield::Backoff(retry.backoff(subscription.record_failed_attempt(message))))
+        }
         Outcome::Failed(message) => {
-            let backoff = subscription.options.retry.backoff(subscription.record_failed_attempt(message));
-            backoff.map(Yield::Backoff).ok_or(Termination::Stopped)
+            let backoff = retry.backoff(subscription.record_failed_attempt(message));
+            task.attempts = task.attempts.saturating_add(1);
+            if retry.is_exhausted(task.attempts) {
+                Err(Termination::Stopped)
+            } else {
+                Ok(Yield::Backoff(backoff))
+            }
         }
     };
     // An inline subscription does not need the timer until its first retry.
@@ -299,14 +313,12 @@ fn finish(
             Suspend::Cancelled(task) => (task, Termination::Closed),
         },
     };
-    if reason == Termination::Stopped {
-        report_stop(subscription, &task);
-    }
     state.retire(subscription, Some(task), reason);
     None
 }
 
-fn report_stop(subscription: &Subscription, task: &Task) {
+/// Reports that an error has stopped the subscription.
+pub(super) fn report_stop(subscription: &Subscription, task: &Task) {
     let Subscription { id, name, .. } = subscription;
     let error = subscription.last_error().unwrap_or_default();
     telemetry::subscription_stops(1);

@@ -191,7 +191,8 @@ impl SubscribeOptions {
     /// Sets the number of delivery attempts per batch before the subscription stops.
     ///
     /// The value must be at least 1. The default, `None`, retries for as long as it takes, so that the
-    /// subscription outlasts an outage of whatever the callback writes to.
+    /// subscription outlasts an outage of whatever the callback writes to. A failed read of the log does not
+    /// count as an attempt.
     #[must_use]
     pub fn max_attempts(mut self, attempts: impl Into<Option<u32>>) -> Self {
         self.retry.max_attempts = attempts.into();
@@ -414,14 +415,16 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Returns the delay after `failures` consecutive failures, or `None` if no attempts remain.
-    pub(super) fn backoff(&self, failures: u32) -> Option<Duration> {
-        if self.max_attempts.is_some_and(|max| failures >= max) {
-            return None;
-        }
+    /// Returns whether no attempts remain after `attempts` failed ones.
+    pub(super) fn is_exhausted(&self, attempts: u32) -> bool {
+        self.max_attempts.is_some_and(|max| attempts >= max)
+    }
+
+    /// Returns the delay after `failures` consecutive failures.
+    pub(super) fn backoff(&self, failures: u32) -> Duration {
         let factor = 1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX);
         let max = self.max_backoff.clamp(MIN_BACKOFF, MAX_DELAY);
-        Some(self.initial_backoff.max(MIN_BACKOFF).saturating_mul(factor).min(max))
+        self.initial_backoff.max(MIN_BACKOFF).saturating_mul(factor).min(max)
     }
 
     fn validate(&self) -> Result<()> {
@@ -449,10 +452,12 @@ mod tests {
             initial_backoff: Duration::from_millis(10),
             max_backoff: Duration::from_millis(35),
         };
-        let backoffs: Vec<_> = (1..=4).map(|n| retry.backoff(n).map(|p| p.as_millis())).collect();
-        assert_eq!(backoffs, [Some(10), Some(20), Some(35), None]);
+        let backoffs: Vec<_> = (1..=3).map(|n| retry.backoff(n).as_millis()).collect();
+        assert_eq!(backoffs, [10, 20, 35]);
+        assert!(!retry.is_exhausted(3) && retry.is_exhausted(4));
         let unlimited = RetryPolicy { max_attempts: None, ..retry };
-        assert_eq!(unlimited.backoff(u32::MAX), Some(Duration::from_millis(35)));
+        assert_eq!(unlimited.backoff(u32::MAX), Duration::from_millis(35));
+        assert!(!unlimited.is_exhausted(u32::MAX));
     }
 
     #[test]
@@ -460,7 +465,7 @@ mod tests {
         for backoff in [Duration::ZERO, Duration::MAX] {
             let retry = RetryPolicy { max_attempts: None, initial_backoff: backoff, max_backoff: backoff };
             for failures in [0, 1, u32::MAX] {
-                let backoff = retry.backoff(failures).unwrap();
+                let backoff = retry.backoff(failures);
                 assert!(std::time::Instant::now().checked_add(backoff).is_some(), "{backoff:?}");
             }
         }

@@ -491,6 +491,15 @@ impl Scheduler {
         CancelOutcome::Immediate(task)
     }
 
+    /// Returns whether another thread has stopped the subscription while it was running.
+    pub(super) fn is_stopping(&self, subscription: &Subscription) -> bool {
+        let state = self.state.lock();
+        state
+            .slots
+            .get(&subscription.key)
+            .is_some_and(|slot| slot.cancel_reason == Some(Termination::Stopped))
+    }
+
     /// Marks a subscription as terminated and notifies waiters. Its callback must already have been dropped.
     pub(super) fn retire(
         &self,

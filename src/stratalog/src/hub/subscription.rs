@@ -145,7 +145,7 @@ pub(super) struct Subscription {
     /// The highest SeqId that a thread has waited for. Records up to it are delivered without lingering.
     pub(super) awaited: AtomicU64,
     progress: OrderedMutex<Progress>,
-    /// This is `None` during delivery and after termination. Only the thread in [`Phase::Running`] may take it.
+    /// The task, or `None` during delivery and after termination. Only the thread in [`Phase::Running`] may take it.
     pub(super) task: OrderedMutex<Option<Box<Task>>>,
 }
 
@@ -155,6 +155,8 @@ pub(super) struct Task {
     pub(super) reader: BatchReader,
     /// The last SeqId of the batch that failed, so that the retry delivers the same batch.
     pub(super) retry_end: Option<SeqId>,
+    /// The number of failed attempts to consume that batch, or to store the cursor.
+    pub(super) attempts: u32,
     /// A consumed position that has not been stored in the cursor yet.
     pub(super) pending_cursor: Option<SeqId>,
     /// The generation that the cursor had when the subscription started.
@@ -220,6 +222,7 @@ impl Subscription {
             consume,
             reader,
             retry_end: None,
+            attempts: 0,
             pending_cursor: None,
             generation: 0,
             lease: None,
@@ -341,13 +344,12 @@ impl Subscription {
         self.first_unstored.store(u64::MAX, Ordering::SeqCst);
     }
 
-    /// Records and reports an error that does not count towards the retry limit.
+    /// Records and reports an error that does not lengthen the backoff.
     pub(super) fn record_error(&self, message: String) {
         self.record_failure(message, 0);
     }
 
-    /// Records and reports an error that counts towards the retry limit. Returns the number of consecutive
-    /// failures.
+    /// Records and reports a failed attempt. Returns the number of consecutive failures.
     pub(super) fn record_failed_attempt(&self, message: String) -> u32 {
         self.record_failure(message, 1)
     }
