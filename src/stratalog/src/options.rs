@@ -274,10 +274,11 @@ impl Options {
     /// By default, a sealed segment is compacted once garbage makes up half of it and at least 1 MiB. Purged
     /// records remain on disk until then; use [`Log::compact`](crate::Log::compact) to remove them on demand.
     ///
-    /// A pass runs about a second after a purge, and when the log is closed. A backlog is copied at 16 MiB a second while
-    /// the log is being written, or as fast as it takes to keep up if purges continue. A segment that is being purged from
-    /// its start is left to those purges, which usually free all of it. When the volume is nearly full, segments with at
-    /// least 10% garbage are compacted immediately. Runs of small segments are merged even if `options` is `None`.
+    /// A pass runs about a second after a purge, and when the log is closed. While the log is being written, passes are
+    /// spaced so that a backlog is copied at 16 MiB a second, or as fast as it takes to keep up if purges continue. A
+    /// segment that is being purged from its start is left to those purges, which usually free all of it. When the volume
+    /// is nearly full, segments with at least 10% garbage are compacted immediately. Runs of small segments are merged
+    /// even if `options` is `None`.
     ///
     /// Compacting a segment needs enough free space for a copy of its live records. Failures are reported in
     /// [`LogStats::background_error`](crate::stats::LogStats::background_error), and retried after a delay that grows

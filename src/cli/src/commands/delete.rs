@@ -36,7 +36,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Serialize)]
 struct Summary<'a> {
-    /// This is `false` for a dry run.
+    /// Whether the deletion was carried out, which it is not in a dry run.
     done: bool,
     collection: &'a str,
     records: u64,

@@ -22,7 +22,7 @@ pub(crate) enum Start {
     Offset(LogOffset),
     /// A time in microseconds since the Unix epoch.
     Time(i64),
-    /// This many records before the end.
+    /// Starts the given number of records before the end.
     Last(u64),
 }
 

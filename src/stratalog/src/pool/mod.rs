@@ -152,7 +152,7 @@ struct TaskInner {
 
 #[derive(Default)]
 struct TaskState {
-    /// This is `None` until the task is started, and after it has been joined.
+    /// The task's pool and function, from when it is started until it has been joined.
     work: Option<(Pool, Work)>,
     phase: Phase,
 }

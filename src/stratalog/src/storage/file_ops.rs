@@ -88,7 +88,7 @@ pub(crate) fn read_ahead(
     }
 }
 
-/// Like [`read`], but an unreadable block yields zeros, which the checksums then expose like any other corruption.
+/// Like [`read`], but an unreadable block yields zeros. The caller must verify the bytes that it gets.
 ///
 /// This is only for verification and repair. A reader must not take an outage for corruption.
 pub(crate) fn read_or_zeros(

@@ -60,7 +60,7 @@ impl<T> Mutex<T> {
 #[derive(Debug)]
 pub(crate) struct MutexGuard<'a, T> {
     mutex: &'a Mutex<T>,
-    /// This is `None` only during [`unlocked`](Self::unlocked).
+    /// The guard, which is `None` only during [`unlocked`](Self::unlocked).
     inner: Option<parking_lot::MutexGuard<'a, T>>,
 }
 

@@ -163,3 +163,37 @@ fn appends_checkpoints_and_snapshots_run_between_chunks() {
     assert!(pass.log.stats().compaction.rewritten > 1);
     pass.assert_intact();
 }
+
+/// During each copy, a queue frees the segments that the pass has picked, and leaves new ones with garbage.
+#[test]
+fn compact_returns_while_purges_keep_coming() {
+    let (on_copy, copies) = mpsc::channel();
+    let on_end = on_copy.clone();
+    let pause = move |operation: &str, file: &str| {
+        if operation == "create" && file.ends_with(".segment.tmp") {
+            let (resume, resumed) = mpsc::channel::<()>();
+            drop(on_copy.send(Some(resume)));
+            _ = resumed.recv();
+        }
+        Ok(())
+    };
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(pause), no_hook());
+    let log = open(&manual_options(), &storage);
+    let run_queue = || {
+        let consumed = log.committed();
+        for n in 0..20 {
+            log.stream(if n % 2 == 0 { KEPT } else { DELETED }).append(batch(n, 1, 8_000)).unwrap();
+        }
+        log.stream(DELETED).delete().unwrap();
+        log.stream(KEPT).purge(consumed).unwrap();
+    };
+    run_queue();
+    let compaction = spawn_with(&log, move |log| {
+        let result = log.compact(&CompactOptions::new());
+        _ = on_end.send(None);
+        result
+    });
+    let count = copies.into_iter().map_while(|pause| pause).take(20).inspect(|_| run_queue()).count();
+    compaction.join().unwrap().unwrap();
+    assert!((1..20).contains(&count), "{count} copies");
+}

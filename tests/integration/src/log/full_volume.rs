@@ -99,6 +99,28 @@ fn deleting_one_of_two_interleaved_streams_frees_its_space_after_a_restart() {
 }
 
 #[test]
+fn copy_that_does_not_fit_is_reported_until_it_does() {
+    let disk = volume();
+    let log = open(&options(), &disk);
+    for _ in 0..100 {
+        log.stream(A).append(Batch::one(&RECORD)).unwrap();
+        log.stream(B).append(Batch::one(&RECORD)).unwrap();
+    }
+    // Another program has taken the free space, and takes most of the reserve as soon as that is released.
+    let used: u64 = disk.list().unwrap().iter().map(|entry| size(&disk, &entry.name)).sum();
+    disk.set_capacity(Some(used - size(&disk, RESERVE) + (16 << 10)));
+    log.stream(A).delete().unwrap();
+    for _ in 0..3 {
+        assert!(log.stats().background_error.is_some(), "{:?}", log.stats());
+        log.run_maintenance().unwrap_or_else(|error| assert!(is_no_space(&error), "{error}"));
+    }
+    disk.set_capacity(Some(VOLUME * 100));
+    log.stream(B).append(Batch::one(&RECORD)).unwrap();
+    log.run_maintenance().unwrap();
+    assert_eq!(log.stats().background_error, None);
+}
+
+#[test]
 fn active_segment_is_freed() {
     let disk = volume();
     let log = open(&options(), &disk);

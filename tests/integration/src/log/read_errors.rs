@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{
     CompactOptions, Error, ErrorKind, Log, LogOffset, Options, ReadMode, Record, Result, Retention, SeqId,
     SubscribeOptions, check,
@@ -156,9 +156,11 @@ fn subscriptions_resume() {
         storage.start(failing.clone());
         let received = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&received);
+        // The limit is meant for the callback, which never fails.
+        let options = SubscribeOptions::new().start(stratalog::Start::Oldest).max_attempts(1);
         let subscription = log
             .stream(stream(1))
-            .subscribe(SubscribeOptions::new().start(stratalog::Start::Oldest), move |records| {
+            .subscribe(options, move |records| {
                 sink.lock().unwrap().extend_from_slice(records);
                 Ok(())
             })
@@ -187,6 +189,122 @@ fn compaction_resumes() {
         assert_eq!(log.stats().background_error, None, "{failing:?}");
         assert!(log.size_bytes().unwrap() < 24 << 10 && read_all(&log) == expected, "{failing:?}");
     });
+}
+
+#[test]
+fn opening_keeps_the_records_and_the_id() {
+    let original = MemoryStorage::new();
+    open(&options(), &sample_log()).snapshot_to(&original).unwrap();
+    let healthy = open(&options(), &original);
+    append_rounds(&healthy, 1);
+    for_each_outage(&original, |storage, failing| {
+        storage.start(failing.clone());
+        let first_attempt = options().open_storage(Arc::new(storage.clone()));
+        storage.end();
+        drop(first_attempt);
+        let log = open(&options(), &*storage.inner);
+        assert_eq!(log.id(), healthy.id(), "{failing:?}");
+        assert!(read_all(&log) == read_all(&healthy), "{failing:?}");
+    });
+}
+
+#[test]
+fn log_with_an_unreadable_origin_can_be_repaired() {
+    let log = open(&options(), &sample_log());
+    let copy = MemoryStorage::new();
+    log.snapshot_to(&copy).unwrap();
+    let storage = WrappedStorage::new(Arc::new(copy), BadBlock("ORIGIN".into(), 0));
+    assert_is_read_error(&options().open_storage(Arc::new(storage.clone())).unwrap_err());
+    assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+
+    let target = MemoryStorage::new();
+    let report = check::repair_storage(&storage, &target, &mut |_| {}).unwrap();
+    assert!(report.lost_records() == 0 && !report.has_unknown_loss, "{report:?}");
+    assert!(read_all(&open(&options(), &target)) == read_all(&log));
+}
+
+#[test]
+fn compact_erases_purged_records_or_fails() {
+    for_each_outage(&sample_log(), |storage, failing| {
+        let log = open(&options(), storage);
+        log.stream(stream(2)).append(["kept"]).unwrap();
+        log.stream(stream(3)).append(["secret"]).unwrap();
+        log.stream(stream(3)).delete().unwrap();
+        storage.start(failing.clone());
+        storage.retry(|| log.compact(&CompactOptions::new()));
+        for (name, bytes) in read_files(&*storage.inner) {
+            assert!(!bytes.windows(6).any(|window| window == b"secret"), "{name}, {failing:?}");
+        }
+    });
+}
+
+/// Zeroes part of a file just before one of the reads, as a device does that loses a block without an error.
+struct LateDamage {
+    storage: MemoryStorage,
+    name: String,
+    position: u64,
+    reads_left: AtomicU64,
+}
+
+impl Hooks for LateDamage {
+    fn read(&self, _bytes: usize) -> io::Result<()> {
+        if self.reads_left.fetch_sub(1, Ordering::SeqCst) == 0 {
+            self.storage.open(&self.name, Access::Write)?.write_at(&[0; 512], self.position)?;
+        }
+        Ok(())
+    }
+}
+
+/// A table of zeros describes valid, empty records, so it must not be read again after it has been verified.
+#[test]
+fn compaction_copies_only_verified_bytes() {
+    let original = MemoryStorage::new();
+    let options = options().segment_bytes(1 << 20);
+    let log = open(&options, &original);
+    log.stream(stream(1)).append(batch(0, 600, 500)).unwrap();
+    log.stream(stream(2)).append(["deleted"]).unwrap();
+    log.stream(stream(2)).delete().unwrap();
+    let expected = read_stream(&log, stream(1));
+    let name = segment_names(&original).remove(0);
+    let frame =
+        segment_frames(&original, &name).into_iter().find(|frame| frame.record_bytes.len() == 600).unwrap();
+    // These are the last 64 entries of the table, which follows a header of 64 bytes and has 8 for each record.
+    let position = frame.position + 64 + 600 * 8 - 512;
+
+    for read in 0.. {
+        let copy = original.copy().unwrap();
+        let damage =
+            LateDamage { storage: copy.clone(), name: name.clone(), position, reads_left: u64::MAX.into() };
+        let storage = WrappedStorage::new(Arc::new(copy), damage);
+        let log = open(&options, &storage);
+        storage.reads_left.store(read, Ordering::SeqCst);
+        let report = log.compact(&CompactOptions::new()).unwrap();
+        let is_undamaged = storage.reads_left.swap(u64::MAX, Ordering::SeqCst) <= read;
+        match log.stream(stream(1)).read(..).unwrap().collect::<Result<Vec<_>>>() {
+            Ok(records) => assert!(records == expected, "read {read}"),
+            Err(error) => assert!(error.is_corruption(), "read {read}: {error}"),
+        }
+        if is_undamaged {
+            assert!(report.rewritten > 0);
+            break;
+        }
+    }
+}
+
+#[test]
+fn missing_segment_is_reported_and_does_not_hold_up_the_others() {
+    let storage = MemoryStorage::new();
+    let options = options().compact_in_background(CompactOptions::new().min_garbage_ratio(0.5));
+    append_rounds(&open(&options, &storage), 30);
+    let log = open(&options, &storage);
+    let name = segment_names(&storage).remove(2);
+    storage.remove(&name).unwrap();
+
+    log.stream(stream(1)).delete().unwrap();
+    log.run_maintenance().unwrap();
+    assert!(log.stats().background_error.unwrap().contains(&name));
+    assert!(log.stats().compaction.freed_bytes > 400_000, "{:?}", log.stats());
+    assert!(log.compact(&CompactOptions::new()).unwrap_err().to_string().contains(&name));
 }
 
 /// A repair may take an outage for damage, but then it has to report the loss.

@@ -24,7 +24,7 @@ pub(super) struct Summary {
     bytes: u64,
     seconds: f64,
     records_per_second: f64,
-    /// This is `None` for a remote log.
+    /// The number of syncs, or `None` for a remote log.
     syncs: Option<u64>,
     /// The median latency from submitting a batch to its acknowledgement.
     ack_p50_micros: Option<f64>,

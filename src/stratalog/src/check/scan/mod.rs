@@ -503,8 +503,13 @@ impl<'a> LogScan<'a> {
 
     /// Checks the `ORIGIN` file, which records the ID and source of a copied log.
     fn check_origin(&mut self, name: &str) {
-        match read_origin(self.storage).map_err(Error::unreadable_as_corrupt) {
+        match read_origin(self.storage) {
             Ok(_) => {}
+            Err(error) if error.is_unreadable() => {
+                let finding = Finding::from_error(Severity::Corruption, name, &error.unreadable_as_corrupt());
+                self.result
+                    .add(finding.remedy("repair the log, which loses no records but assigns a new log ID"));
+            }
             Err(error @ Error::Corrupt(_)) => {
                 let remedy = "the next writer will rewrite it with a new log ID";
                 self.result.add(Finding::from_error(Severity::Rebuildable, name, &error).remedy(remedy));

@@ -32,7 +32,7 @@ pub(crate) struct AgeTracker {
     /// The reading from when the log was opened.
     opened: Reading,
     is_read_only: bool,
-    /// This is `None` until an age is first needed.
+    /// The intervals, which are loaded when an age is first needed.
     state: OrderedMutex<Option<State>>,
 }
 

@@ -227,11 +227,11 @@ impl Reclaimer {
     }
 }
 
-/// Keeps a segment that is corrupt or unreadable, because the affected records may be live. Other segments must still
+/// Keeps a segment that is damaged, because the affected records may be live. Other segments must still
 /// be freed, and compaction reports the error.
 fn unless_damaged(can_free: Result<bool>) -> Result<bool> {
     match can_free {
-        Err(error) if error.is_corruption() || error.is_unreadable() => Ok(false),
+        Err(error) if error.is_damage() => Ok(false),
         other => other,
     }
 }

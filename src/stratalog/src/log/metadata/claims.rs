@@ -309,7 +309,7 @@ fn retain_busy(claims: &mut HashMap<String, Claim>) -> bool {
 
 #[derive(Debug, Default)]
 struct Claim {
-    /// This is `None` if the handle has not opened, advanced or rolled back the cursor.
+    /// The cursor's generation, once the handle has opened it, advanced it or rolled it back.
     generation: Option<u64>,
     /// Whether the cursor is known to have existed under `generation`.
     exists: bool,

@@ -24,7 +24,6 @@ use crate::log::read::source::RecordSource;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::random_log_id;
 use crate::log::write::group_commit::Appender;
-use crate::segment::LogFiles;
 use crate::segment::names::{self, ORIGIN};
 use crate::storage::atomic_file::{self, temporary};
 use crate::storage::{Access, Storage, file_ops};
@@ -91,11 +90,13 @@ pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
 }
 
 /// Reads the `ORIGIN` file when opening a log. A corrupt file yields an unknown origin without any IDs.
-pub(crate) fn load_origin(files: LogFiles<'_>, listing: &DirectoryListing) -> Result<Option<OriginFile>> {
+///
+/// An unreadable file is an error, because an outage of the device must not change the log's ID.
+pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> Result<Option<OriginFile>> {
     if !listing.origin {
         return Ok(None);
     }
-    match read_origin(files.storage).map_err(|error| files.bad_blocks.classify(error)) {
+    match read_origin(storage) {
         Err(Error::Corrupt(_)) => Ok(Some(OriginFile::default())),
         result => result,
     }

@@ -37,7 +37,7 @@ pub(super) enum LockState {
 /// The locks on the directory and on `LOCK`.
 #[derive(Debug)]
 pub(super) struct DirectoryLock {
-    /// This is `None` if the file system cannot lock directories.
+    /// The lock on the directory itself, or `None` if the file system cannot lock directories.
     directory: Option<FileLock>,
     file: FileLock,
 }

@@ -19,8 +19,8 @@ use crate::sync::atomic::Ordering;
 /// A pass starts no further group once it has copied this many bytes and met its [goal](Pass::goal_bytes).
 pub(super) const PASS_BYTES: u64 = 32 << 20;
 
-/// The number of segments that a pass examines besides those that a purge has affected. It keeps the cost of a short
-/// session from depending on the size of the log.
+/// The number of segments that a pass examines besides those that a purge has affected. It limits the number of indexes
+/// that a short session reads.
 const MAX_UNAFFECTED: usize = 32;
 
 /// The number of draining segments whose garbage may wait for their purges to resume.
@@ -61,7 +61,7 @@ pub(super) struct Pass<'a> {
     /// The segments that a purge has affected since the previous pass.
     changed: BTreeSet<SegmentRange>,
     pub(super) report: CompactReport,
-    /// The errors of the segments that this pass has found damaged.
+    /// The errors of the segments that this pass has found damaged. Another pass may clear the shared ones at any step.
     pub(super) damaged: BTreeMap<SegmentRange, Error>,
     pub(super) copied_bytes: u64,
     /// Whether the pass has left groups that are worth a rewrite.
@@ -150,7 +150,11 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         let candidate = match Candidate::analyze(store.storage(), &active, metadata) {
-            Err(error) if is_damage(&error) || error.is_not_found() => return Ok(()),
+            Err(_) if active.is_freed() => return Ok(()),
+            Err(error) if error.is_damage() => {
+                self.damaged.insert(SegmentRange::of(&active), error);
+                return Ok(());
+            }
             candidate => candidate?,
         };
         if candidate.should_seal(&thresholds) && self.is_worth_checkpoints(candidate.dead_bytes) {
@@ -202,7 +206,7 @@ impl<'a> Pass<'a> {
         let is_valid = |range: &SegmentRange| !self.is_forced() && range.position_in(sealed).is_some();
         state.analyzed.retain(|range, _| is_valid(range));
         state.damaged.retain(|range, error| {
-            is_valid(range) && !(error.is_unreadable() && self.scope == Scope::Unreadable)
+            is_valid(range) && (error.is_corruption() || self.scope < Scope::Unreadable)
         });
 
         let first = if self.thresholds.is_some() {
@@ -254,9 +258,8 @@ impl<'a> Pass<'a> {
         for segment in affected.into_iter().chain(unknown).filter_map(|index| sealed.get(index)) {
             match Candidate::analyze(store.storage(), segment, metadata) {
                 Ok(candidate) => _ = state.analyzed.insert(candidate.range, candidate),
-                // The segment was freed concurrently.
-                Err(error) if error.is_not_found() => {}
-                Err(error) if is_damage(&error) => self.note_damage(state, SegmentRange::of(segment), error),
+                Err(_) if segment.is_freed() => {}
+                Err(error) if error.is_damage() => self.note_damage(state, SegmentRange::of(segment), error),
                 Err(error) => return Err(error),
             }
             appender.check_open()?;
@@ -333,9 +336,9 @@ impl<'a> Pass<'a> {
             Ok(Some(merged)) => self.count_rewrite(group, segments.len() as u64, &merged),
             Ok(None) => self.note_conflict(group),
             Err(error) => {
-                let is_cause =
-                    |segment: &Candidate| error.file() == Some(&names::segment(segment.range.base));
-                let Some(damaged) = group.iter().find(|segment| is_damage(&error) && is_cause(segment))
+                let path = error.file().unwrap_or_default();
+                let is_cause = |segment: &Candidate| path.ends_with(&names::segment(segment.range.base));
+                let Some(damaged) = group.iter().find(|segment| error.is_damage() && is_cause(segment))
                 else {
                     return Err(error);
                 };
@@ -374,11 +377,6 @@ impl<'a> Pass<'a> {
         stats.freed_bytes += old_bytes.saturating_sub(new_bytes);
         stats.dead_bytes = stats.dead_bytes.saturating_sub(wasted_bytes(group));
     }
-}
-
-/// Returns whether `error` concerns only the file that it names.
-fn is_damage(error: &Error) -> bool {
-    error.is_corruption() || error.is_unreadable()
 }
 
 #[cfg(test)]

@@ -108,13 +108,19 @@ impl Schedule {
         self.has_backlog = has_backlog;
     }
 
+    /// Ends a pass that did not run. The outcome of the previous one stands.
+    pub(super) fn skip_pass(&mut self) {
+        self.pace(0, false);
+        self.finish_pass(self.outcome.clone());
+    }
+
     /// Records the outcome of a pass, and reports a failure that is new or has been retried.
     pub(super) fn finish_pass(&mut self, outcome: Result<Option<Error>>) {
         let now = Instant::now();
         let should_retry = match &outcome {
             Err(Error::Closed) => return,
             Err(_) => true,
-            Ok(skipped) => skipped.as_ref().is_some_and(Error::is_unreadable),
+            Ok(skipped) => skipped.as_ref().is_some_and(|error| !error.is_corruption()),
         };
         let mut should_report = self.error().is_none();
         if !should_retry {
