@@ -13,9 +13,9 @@ use crate::output;
 /// The collection for records that do not specify one.
 pub(crate) const DEFAULT: &str = "default";
 
-/// Formats a collection for arguments and records: as its name, or as `id:UUID`.
+/// Formats a collection for arguments and records: as its name or else its UUID, which Rust and Python accept too.
 pub(crate) fn spell(collection: &StreamName) -> String {
-    collection.name().map_or_else(|| format!("id:{}", collection.id()), escape)
+    collection.name().map_or_else(|| collection.id().to_string(), escape)
 }
 
 fn escape(name: &str) -> String {
@@ -77,7 +77,7 @@ pub(crate) fn check_spelling(log: &Ingest, name: &StreamName) -> Result<(), CliE
         && !exists(&log.collection(name).stats()?)
         && exists(&log.collection(id).stats()?)
     {
-        let message = format!("no collection is named {name}; write id:{id} for the one with that ID");
+        let message = format!("no collection is named {name}; write {id} for the one with that ID");
         return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
     }
     Ok(())

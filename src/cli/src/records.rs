@@ -125,7 +125,7 @@ fn select_fields(line: &[u8], fields: &[String], unix_micros: i64) -> serde_json
 pub(crate) struct ReadArgs {
     #[command(flatten)]
     pub(crate) log: LogOperand,
-    /// Only this collection, by name or as id:UUID
+    /// Only this collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     pub(crate) collection: Option<StreamName>,
     /// Start at this time: an age such as 2h, or a timestamp such as 2026-11-30T12:00:00Z

@@ -25,7 +25,7 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// Only this collection, by name or as id:UUID
+    /// Only this collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: Option<StreamName>,
     /// Move a cursor forward, or create it

@@ -23,7 +23,7 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// The collection, by name or as id:UUID
+    /// The collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: StreamName,
     /// Delete the collection instead of doing a dry run

@@ -20,7 +20,7 @@ pub(crate) struct Args {
     /// Parquet file to create
     #[arg(long, short, value_name = "FILE")]
     output: PathBuf,
-    /// Only this collection, by name or as id:UUID
+    /// Only this collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: Option<StreamName>,
     /// Replace the file if it exists

@@ -21,7 +21,7 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// Source collection, by name or as id:UUID
+    /// Source collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: StreamName,
     /// New collection, which must never have had a record

@@ -32,7 +32,7 @@ use crate::{collection, parse};
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// The collection, by name or as id:UUID
+    /// The collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: Option<StreamName>,
     /// Purge records up to and including this SeqId

@@ -14,7 +14,7 @@ fn every_collection_has_its_own_spelling() {
     let dir = tmp.arg("log");
     let plain = [HASH, &HASH.to_uppercase(), "a", "name:a", "name:"].map(str::to_owned);
     let escaped = [format!("id:{UUID}"), format!("name:id:{UUID}"), "id:".to_owned(), "id:".repeat(85)];
-    let mut cases = vec![(format!("id:{UUID}"), StreamName::from(UUID.parse::<StreamId>().unwrap()))];
+    let mut cases = vec![(UUID.to_owned(), StreamName::from(UUID.parse::<StreamId>().unwrap()))];
     cases.extend(plain.map(|name| (name.clone(), name.into())));
     cases.extend(escaped.map(|name| (format!("name:{name}"), name.into())));
     let log = Ingest::open(&dir).unwrap();
@@ -64,14 +64,14 @@ fn collection_that_is_named_like_a_uuid_is_spelled_by_its_id() {
     let id = log.admin().name_collection(UUID).unwrap();
     log.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
     log.close().unwrap();
-    assert_eq!(run(&format!("cat {dir}")).json()["collection"], format!("id:{id}"));
+    assert_eq!(run(&format!("cat {dir}")).json()["collection"], id.to_string());
 }
 
 #[test]
 fn id_without_hyphens_is_answered_with_its_spelling() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let hint = format!("write id:{UUID} ");
+    let hint = format!("write {UUID} ");
     run_with(&format!("ingest --dir {dir} --collection id:{UUID}"), &numbered(0..3)).success();
     for command in [
         "cat --offset 3",

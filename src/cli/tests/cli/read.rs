@@ -251,7 +251,7 @@ fn output_uses_collection_names() {
     let log = stratalog::Log::open(tmp.path("other")).unwrap();
     log.stream(stratalog::StreamId::named("b")).append(stratalog::Batch::one(b"x")).unwrap();
     log.close().unwrap();
-    let uuid = format!("id:{}", stratalog::StreamId::named("b"));
+    let uuid = stratalog::StreamId::named("b").to_string();
     let other = tmp.arg("other");
     assert!(run(&format!("stat {other} --streams")).text().contains(&uuid));
     assert_eq!(run(&format!("cat {other} --raw --collection {uuid}")).json()["collection"], uuid.as_str());

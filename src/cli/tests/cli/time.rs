@@ -119,7 +119,7 @@ fn stat_reports_cursors_overrun_by_retention() {
     let overrun = &stat["overrun_cursors"][0];
     assert_eq!(
         (&overrun["collection"], &overrun["cursor"]),
-        (&format!("id:{}", StreamId::named("b")).into(), &"slow".into())
+        (&StreamId::named("b").to_string().into(), &"slow".into())
     );
     assert_eq!((&overrun["lost_records"], &overrun["purged_to_seq_id"]), (&16.into(), &60.into()));
     let text = run(&format!("stat --dir {dir}")).text();

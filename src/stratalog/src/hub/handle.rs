@@ -59,8 +59,8 @@ impl Subscription {
     ///
     /// Also fails if the log is closed, `seq_id` is not committed, the subscription terminates before `seq_id`,
     /// or the call would block a callback.
-    pub fn wait_for(&self, seq_id: SeqId, timeout: Option<Duration>) -> Result<bool> {
-        self.hub.wait_until_consumed(&self.shared, seq_id, timeout)
+    pub fn wait_for(&self, seq_id: SeqId, timeout: impl Into<Option<Duration>>) -> Result<bool> {
+        self.hub.wait_until_consumed(&self.shared, seq_id, timeout.into())
     }
 
     /// Lets the subscription run without this handle, and returns its ID, by which an

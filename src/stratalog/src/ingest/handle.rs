@@ -283,9 +283,14 @@ impl Ingest {
     ///
     /// # Errors
     /// See [`Subscription::wait_for`](crate::Subscription::wait_for).
-    pub fn wait_for(&self, id: &SubscriptionId, seq_id: SeqId, timeout: Option<Duration>) -> Result<bool> {
+    pub fn wait_for(
+        &self,
+        id: &SubscriptionId,
+        seq_id: SeqId,
+        timeout: impl Into<Option<Duration>>,
+    ) -> Result<bool> {
         self.0.backend.check_open()?;
-        Ok(self.0.hub.wait_for(id, seq_id, timeout)?)
+        Ok(self.0.hub.wait_for(id, seq_id, timeout.into())?)
     }
 
     /// Returns the status of a subscription, or `None` if the ID is unknown.

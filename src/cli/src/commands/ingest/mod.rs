@@ -52,7 +52,7 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 /// and a struct becomes keys such as author.name. A file with any other type is rejected, unless
 /// --exclude-columns leaves that column out. Embeddings of 64-bit floats are rounded to 32 bits.
 ///
-/// A collection is a name, or id:UUID; a hyphenated UUID needs no prefix.
+/// A collection is a name or a hyphenated UUID. Put id: before a UUID without hyphens.
 /// Put name: before a name that itself starts with id: or name:id:.
 ///
 /// The log always holds a prefix of the input, in order, even with several producers. Batches are atomic,
@@ -69,7 +69,7 @@ pub(crate) struct Args {
     files: Vec<OsString>,
     #[command(flatten)]
     pub(crate) log: LogFlag,
-    /// Collection for all records, by name or as id:UUID; defaults to each line's "collection" field, or
+    /// Collection for all records, by name or UUID; defaults to each line's "collection" field, or
     /// "default"
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: Option<StreamName>,

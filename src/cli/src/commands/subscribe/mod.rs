@@ -33,7 +33,7 @@ use consumer_file::ConsumerFile;
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: LogOperand,
-    /// The collection, by name or as id:UUID
+    /// The collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: StreamName,
     /// Start after this durable cursor, and advance it

@@ -41,7 +41,7 @@ use super::record::OperationRecord;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JsonLine {
-    /// The collection, which the CLI gives as a name or as `id:UUID`.
+    /// The collection, which the CLI gives as a name or a UUID.
     pub collection: Option<String>,
     /// The record's SeqId.
     pub seq_id: Option<u64>,
@@ -69,7 +69,7 @@ impl JsonLine {
 /// The optional fields that [`write_line`] writes before a record. All default to `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Envelope<'a> {
-    /// The collection, which the CLI gives as a name or as `id:UUID`.
+    /// The collection, which the CLI gives as a name or a UUID.
     pub collection: Option<&'a str>,
     /// The record's SeqId.
     pub seq_id: Option<u64>,
