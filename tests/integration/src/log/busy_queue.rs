@@ -128,6 +128,27 @@ fn follower_releases_replaced_files() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn follower_that_is_never_refreshed_releases_replaced_files() {
+    for mode in [ReadMode::Mapped, ReadMode::Positioned] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = options().segment_bytes(2 << 20).open(dir.path()).unwrap();
+        enqueue(&log, 8);
+        purge_queue(&log);
+        enqueue(&log, 3);
+        let follower = Options::new().read_mode(mode).open_read_only(dir.path()).unwrap();
+        let kept = log_offsets(&follower, stream(KEPT));
+        log.run_maintenance().unwrap();
+        assert!(log.stats().compaction.rewritten >= 3);
+        wait_until("the follower has closed the old files", || {
+            let held = [open_files(dir.path()), mapped_files(dir.path())].concat();
+            !held.iter().any(|file| file.ends_with(".segment (deleted)"))
+        });
+        assert!(log_offsets(&follower, stream(KEPT)).starts_with(&kept));
+    }
+}
+
+#[test]
 fn follower_forgets_merged_segments() {
     let storage = MemoryStorage::new();
     let log =

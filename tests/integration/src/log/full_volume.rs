@@ -98,6 +98,51 @@ fn deleting_one_of_two_interleaved_streams_frees_its_space_after_a_restart() {
     }
 }
 
+/// Leaves four segments of free space, so that the volume counts as nearly full.
+fn leave_little_space(disk: &SimulatedStorage) {
+    let used: u64 = disk.list().unwrap().iter().map(|entry| size(disk, &entry.name)).sum();
+    disk.set_capacity(Some(used + VOLUME / 8));
+}
+
+#[test]
+fn short_sessions_merge_their_segments_on_a_nearly_full_volume() {
+    let disk = volume();
+    disk.create("lost+found", VOLUME * 3 / 4).unwrap();
+    for session in 0..30 {
+        open(&options(), &disk).stream(A).append(["record"]).unwrap();
+        assert!(testkit::segment_names(&disk).len() <= 9, "session {session}");
+    }
+}
+
+#[test]
+fn requested_pass_runs_although_space_has_become_low() {
+    let disk = volume();
+    let log = open(&options(), &disk);
+    for _ in 0..100 {
+        log.stream(A).append(Batch::one(&RECORD)).unwrap();
+        log.stream(B).append(["kept"]).unwrap();
+    }
+    log.run_maintenance().unwrap();
+    log.stream(A).delete().unwrap();
+    leave_little_space(&disk);
+    log.run_maintenance().unwrap();
+    assert!(log.stats().compaction.freed_bytes > 700_000, "{:?}", log.stats());
+}
+
+#[test]
+fn queue_with_a_backlog_is_not_copied_on_a_nearly_full_volume() {
+    let disk = volume();
+    let log = open(&options(), &disk);
+    let append = || log.stream(A).append(Batch::one(&RECORD)).unwrap().first_seq_id;
+    let backlog: Vec<_> = (0..100).map(|_| append()).collect();
+    leave_little_space(&disk);
+    for seq_id in backlog {
+        append();
+        log.stream(A).purge(seq_id).unwrap();
+    }
+    assert!(log.stats().compaction.read_bytes < 200_000, "{:?}", log.stats());
+}
+
 #[test]
 fn copy_that_does_not_fit_is_reported_until_it_does() {
     let disk = volume();

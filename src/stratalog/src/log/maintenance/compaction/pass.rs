@@ -35,8 +35,8 @@ pub(super) enum Scope {
     Sealed,
     /// The segments that an earlier pass could not read.
     Unreadable,
-    /// All segments, because a caller needs the space now. The pass postpones nothing, and may use reserved space.
-    Forced,
+    /// All segments, whatever earlier passes have found.
+    All,
 }
 
 /// The groups of segments to rewrite and the records to keep.
@@ -56,6 +56,8 @@ pub(super) struct Pass<'a> {
     /// The garbage that makes a segment worth a rewrite. With `None`, the pass only merges the newest small segments.
     thresholds: Option<CompactOptions>,
     scope: Scope,
+    /// Whether the space is needed now. The pass then leaves no segment unexamined, and may use reserved space.
+    is_forced: bool,
     /// The number of bytes to free, however many have to be copied for that.
     goal_bytes: u64,
     /// The segments that a purge has affected since the previous pass.
@@ -83,6 +85,7 @@ impl<'a> Pass<'a> {
             compactor,
             thresholds,
             scope,
+            is_forced: false,
             goal_bytes,
             changed: BTreeSet::new(),
             report: CompactReport::default(),
@@ -92,6 +95,15 @@ impl<'a> Pass<'a> {
             has_postponed: false,
             conflicts: Vec::new(),
         }
+    }
+
+    pub(super) fn forced(
+        compactor: &'a Compactor,
+        thresholds: CompactOptions,
+        scope: Scope,
+        goal_bytes: u64,
+    ) -> Self {
+        Pass { is_forced: true, ..Pass::new(compactor, Some(thresholds), scope, goal_bytes) }
     }
 
     pub(super) fn is_unfinished(&self) -> bool {
@@ -107,10 +119,6 @@ impl<'a> Pass<'a> {
         state.damaged.insert(range, error);
     }
 
-    fn is_forced(&self) -> bool {
-        self.scope == Scope::Forced
-    }
-
     /// Acquires the compaction lock, which also keeps the log from closing.
     fn lock(&self) -> Result<DeferMutexGuard<'a, CompactorState>> {
         let state = self.compactor.lock();
@@ -120,7 +128,11 @@ impl<'a> Pass<'a> {
     /// Runs the pass, including on the active segment.
     pub(super) fn run(&mut self) -> Result<()> {
         self.seal_active()?;
-        self.run_on_sealed()
+        self.run_on_sealed()?;
+        while self.is_forced && !self.conflicts.is_empty() {
+            self.run_on_sealed()?;
+        }
+        Ok(())
     }
 
     /// Runs the pass on the segments that are sealed already.
@@ -146,7 +158,7 @@ impl<'a> Pass<'a> {
         };
         let _guard = self.lock()?;
         let Some(active) = store.segments().last().cloned() else { return Ok(()) };
-        if active.is_empty() || !self.is_forced() && !active.has_new_garbage.load(Ordering::SeqCst) {
+        if active.is_empty() || !self.is_forced && !active.has_new_garbage.load(Ordering::SeqCst) {
             return Ok(());
         }
         let candidate = match Candidate::analyze(store.storage(), &active, metadata) {
@@ -165,7 +177,7 @@ impl<'a> Pass<'a> {
     }
 
     fn is_worth_checkpoints(&self, freed_bytes: u64) -> bool {
-        self.is_forced() || self.compactor.appender.signals.checkpoint.is_worthwhile(freed_bytes)
+        self.is_forced || self.compactor.appender.signals.checkpoint.is_worthwhile(freed_bytes)
     }
 
     /// Frees the segments that have no live records.
@@ -203,10 +215,13 @@ impl<'a> Pass<'a> {
     fn examine(&mut self, state: &mut CompactorState) -> Result<Vec<Candidate>> {
         let segments = self.compactor.store.segments();
         let Some((_, sealed)) = segments.split_last() else { return Ok(Vec::new()) };
-        let is_valid = |range: &SegmentRange| !self.is_forced() && range.position_in(sealed).is_some();
-        state.analyzed.retain(|range, _| is_valid(range));
+        if self.scope == Scope::All {
+            state.analyzed.clear();
+            state.damaged.clear();
+        }
+        state.analyzed.retain(|_, candidate| candidate.position_in(sealed).is_some());
         state.damaged.retain(|range, error| {
-            is_valid(range) && (error.is_corruption() || self.scope < Scope::Unreadable)
+            range.position_in(sealed).is_some() && (error.is_corruption() || self.scope < Scope::Unreadable)
         });
 
         let first = if self.thresholds.is_some() {
@@ -221,7 +236,7 @@ impl<'a> Pass<'a> {
             let candidate = match self.thresholds {
                 _ if state.damaged.contains_key(&range) => None,
                 Some(_) => state.analyzed.get(&range).copied(),
-                None => Some(Candidate::without_garbage(range, segment.used_bytes()?)),
+                None => Some(Candidate::without_garbage(segment.id(), range, segment.used_bytes()?)),
             };
             candidates.extend(candidate.map(|candidate| candidate.followed_by(next)));
         }
@@ -238,7 +253,7 @@ impl<'a> Pass<'a> {
             if state.damaged.contains_key(&range) {
                 continue;
             }
-            if segment.has_new_garbage.swap(false, Ordering::SeqCst) || self.is_forced() {
+            if segment.has_new_garbage.swap(false, Ordering::SeqCst) {
                 state.analyzed.remove(&range);
                 self.changed.insert(range);
                 affected.push(index);
@@ -252,8 +267,10 @@ impl<'a> Pass<'a> {
             let to_next = after.first().unwrap_or(&sealed.len()) - index;
             before.last().map_or(to_next, |previous| to_next.min(index - previous))
         });
-        self.has_postponed |= unknown.len() > MAX_UNAFFECTED;
-        unknown.truncate(MAX_UNAFFECTED);
+        if !self.is_forced && unknown.len() > MAX_UNAFFECTED {
+            self.has_postponed = true;
+            unknown.truncate(MAX_UNAFFECTED);
+        }
 
         for segment in affected.into_iter().chain(unknown).filter_map(|index| sealed.get(index)) {
             match Candidate::analyze(store.storage(), segment, metadata) {
@@ -275,7 +292,7 @@ impl<'a> Pass<'a> {
         if !conflicts.is_empty() {
             candidates.retain(|segment| conflicts.iter().any(|range| range.overlaps(segment.range)));
         }
-        if !self.is_forced() {
+        if self.scope < Scope::All && !appender.is_volume_full() {
             self.postpone_draining(&mut candidates);
         }
         // If space is short, each copy has to make room for the next.
@@ -331,7 +348,7 @@ impl<'a> Pass<'a> {
         let Some(segments) = self.find_segments(group) else { return Ok(()) };
         compactor.store.make_room_for_copy(live_bytes(group))?;
         let mut merge = || compactor.merge(&mut state, &segments, filter);
-        let result = if self.is_forced() { compactor.store.reserve.with_fallback(merge) } else { merge() };
+        let result = if self.is_forced { compactor.store.reserve.with_fallback(merge) } else { merge() };
         match result {
             Ok(Some(merged)) => self.count_rewrite(group, segments.len() as u64, &merged),
             Ok(None) => self.note_conflict(group),
@@ -357,7 +374,7 @@ impl<'a> Pass<'a> {
     /// at any time, so a busy log would never be compacted if that invalidated the whole group.
     fn find_segments(&mut self, group: &[Candidate]) -> Option<Vec<Arc<Segment>>> {
         let segments = self.compactor.store.segments();
-        let found: Vec<_> = group.iter().filter_map(|segment| segment.range.position_in(&segments)).collect();
+        let found: Vec<_> = group.iter().filter_map(|segment| segment.position_in(&segments)).collect();
         if found.len() < group.len() {
             self.note_conflict(group);
         }
@@ -385,6 +402,23 @@ mod tests {
     use crate::format::control::Point;
     use crate::storage::MemoryStorage;
     use crate::{Log, Maintenance, Options, Record};
+
+    #[test]
+    fn segment_rewritten_after_planning_is_not_copied_again() {
+        let options = Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller);
+        let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
+        for _ in 0..5 {
+            log.stream("kept").append([[7; 40_000]]).unwrap();
+            log.stream("deleted").append([[7; 20_000]]).unwrap();
+        }
+        log.stream("deleted").delete().unwrap();
+        let mut pass = Pass::new(&log.engine.compactor, Some(CompactOptions::new()), Scope::Sealed, 0);
+        let plan = pass.plan().unwrap();
+
+        log.compact(&CompactOptions::new()).unwrap();
+        pass.rewrite(&plan.groups[0], RecordFilter::Live(&plan.live_ranges.unwrap())).unwrap();
+        assert_eq!(pass.report.rewritten, 0);
+    }
 
     /// A freed segment stays in the segment list if, for example, its second `Freed` record is rejected.
     #[test]

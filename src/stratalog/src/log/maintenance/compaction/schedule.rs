@@ -76,7 +76,7 @@ impl Schedule {
         } else if self.is_busy() {
             Some(Instant::now())
         } else {
-            Some(self.interval_end)
+            Some(self.retry_at.map_or(self.interval_end, |at| at.min(self.interval_end)))
         }
     }
 
@@ -106,12 +106,6 @@ impl Schedule {
         let delay = Duration::from_secs_f64(contended_bytes as f64 / COPY_BYTES_PER_SECOND);
         self.interval_end = Instant::now() + delay.clamp(PASS_INTERVAL, MAX_DELAY);
         self.has_backlog = has_backlog;
-    }
-
-    /// Ends a pass that did not run. The outcome of the previous one stands.
-    pub(super) fn skip_pass(&mut self) {
-        self.pace(0, false);
-        self.finish_pass(self.outcome.clone());
     }
 
     /// Records the outcome of a pass, and reports a failure that is new or has been retried.
