@@ -319,7 +319,7 @@ class Engine:
         """Call ``function``, which sends ``count`` writes. If Chroma saves the index, make that durable."""
         if not self.is_intact(state):
             raise DamageError("its index files were changed")
-        if state.unsaved + count >= state.threshold:
+        if state.unsaved + max(count, 1) >= state.threshold:  # Loading can save an index that is due.
             self._verify_index(state)
         if state.id not in self._counted:
             # The first read repeats Chroma's queue. After a write, that would count towards the threshold twice.

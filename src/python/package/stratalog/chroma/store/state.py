@@ -77,6 +77,20 @@ class Fingerprint(NamedTuple):
     """The SQLite file has this CRC-32. It is set only while the database is closed."""
 
 
+def proven_tenant(log: Ingest) -> str:
+    """Return the tenant of the cache whose checksums count as proof, or an empty string.
+
+    A checksum includes any damage that precedes it. It is proof only if, ever since the cache was created, each
+    session has verified the previous one before a change, and has made all changes itself.
+    """
+    return log.collection(MANIFEST).attributes().get("proven", b"").decode()
+
+
+def set_proven_tenant(log: Ingest, tenant: str) -> None:
+    if proven_tenant(log) != tenant:
+        log.collection(MANIFEST).set_attribute("proven", tenant.encode())
+
+
 class Manifest:
     """Stores the cache's fingerprint, and the state of each collection by its key.
 
