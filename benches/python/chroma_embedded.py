@@ -4,7 +4,9 @@
     python benches/python/chroma_embedded.py
 
 The clients use default settings and run alternately. Rates include the time until Chroma has applied every
-write. The output is a Markdown table of the medians and the median per-round speedup.
+write. For queries, both clients are open at once and take turns every few calls, because the machine's speed
+varies by more than they differ. The output is a Markdown table of the medians, and of the median and the range
+of the per-round speedups.
 """
 
 from __future__ import annotations
@@ -14,9 +16,9 @@ import gzip
 import json
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import median
@@ -27,6 +29,7 @@ import numpy as np
 import stratalog.chroma
 
 SAMPLE = Path(__file__).parents[2] / "tests/data/debian-packages-minilm-1000.jsonl.gz"
+QUERIES_PER_TURN = 10
 
 
 def load(count: int) -> dict[str, Any]:
@@ -49,6 +52,41 @@ def milliseconds(call: Callable[[int], object], arguments: Iterable[int]) -> lis
     return times
 
 
+def percentiles(label: str, times: list[float]) -> dict[str, float]:
+    ranks = {"p50": 50, "p99": 99, "maximum": 100}
+    return {f"{label}, {name} (ms)": float(np.percentile(times, rank)) for name, rank in ranks.items()}
+
+
+@contextmanager
+def new_client(logged: bool, directory: str) -> Iterator[Any]:
+    with (
+        tempfile.TemporaryDirectory(dir=directory) as path,
+        (stratalog.chroma if logged else chromadb).PersistentClient(path) as client,
+    ):
+        yield client
+
+
+def measure_queries(
+    order: Sequence[bool], directory: str, columns: dict[str, Any], count: int
+) -> dict[bool, dict[str, float]]:
+    """Send the same ``count`` queries to each client, in turns."""
+    vectors = columns["embeddings"]
+    collections = {}
+    times: dict[bool, list[float]] = {logged: [] for logged in order}
+    with ExitStack() as stack:
+        for logged in order:
+            collection = stack.enter_context(new_client(logged, directory)).create_collection("queries")
+            for start in range(0, len(vectors), 1000):
+                collection.add(**{name: column[start : start + 1000] for name, column in columns.items()})
+            collection.query(vectors[0])  # The first query waits for the writes, and loads the index.
+            collections[logged] = collection
+        for start in range(0, count, QUERIES_PER_TURN):
+            turn = range(start, min(start + QUERIES_PER_TURN, count))
+            for logged, collection in collections.items():
+                times[logged] += milliseconds(lambda n: collection.query(vectors[n % len(vectors)]), turn)
+    return {logged: percentiles("Query", times[logged]) for logged in order}
+
+
 def measure(client: Any, flush: Callable[[], object], columns: dict[str, Any]) -> dict[str, float]:
     count, results = len(columns["ids"]), {}
 
@@ -58,10 +96,6 @@ def measure(client: Any, flush: Callable[[], object], columns: dict[str, Any]) -
     def query(index: int) -> None:
         collection.query(columns["embeddings"][index])
 
-    def record(label: str, times: list[float]) -> None:
-        for name, percentile in (("p50", 50), ("p99", 99), ("maximum", 100)):
-            results[f"{label}, {name} (ms)"] = float(np.percentile(times, percentile))
-
     for label, size in (("Batches of 100", 100), ("Single adds", 1)):
         collection = client.create_collection(f"size-{size}")
         started = time.perf_counter()
@@ -69,11 +103,10 @@ def measure(client: Any, flush: Callable[[], object], columns: dict[str, Any]) -
         flush()
         results[f"{label}, until applied (records/s)"] = count / (time.perf_counter() - started)
         assert collection.count() == count
-    record("Acknowledgement of a single add", times)
-    record("Query", milliseconds(query, range(0, count, 4)))
+    results |= percentiles("Acknowledgement of a single add", times)
     collection = client.create_collection("alternating")
-    record("Add, then query", milliseconds(lambda index: (add(index), query(index)), range(0, count, 10)))
-    return results
+    times = milliseconds(lambda index: (add(index), query(index)), range(0, count, 10))
+    return results | percentiles("Add, then query", times)
 
 
 def measure_import(
@@ -103,9 +136,7 @@ def measure_import(
 
 
 def run(logged: bool, directory: str, columns: dict[str, Any], bulk: dict[str, Any]) -> dict[str, float]:
-    with ExitStack() as stack:
-        path = stack.enter_context(tempfile.TemporaryDirectory(dir=directory))
-        client: Any = stack.enter_context((stratalog.chroma if logged else chromadb).PersistentClient(path))
+    with new_client(logged, directory) as client:
         flush = client.flush if logged else lambda: None
         results = measure(client, flush, columns)
         for size in (100, 1000):
@@ -117,17 +148,26 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--records", type=int, default=1200)
     parser.add_argument("--import-records", type=int, default=15_000)
+    parser.add_argument("--queries", type=int, default=2000, help="per client and round")
+    parser.add_argument("--only-queries", action="store_true")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--directory", default=".", help="a directory on the disk to measure")
     options = parser.parse_args()
-    data = load(options.records), load(options.import_records)
-    orders = islice(cycle([(False, True), (True, False)]), options.rounds)
-    rounds = [{logged: run(logged, options.directory, *data) for logged in order} for order in orders]
+    columns = load(options.records)
+    bulk = load(options.import_records)
+    rounds = []
+    for order in islice(cycle([(False, True), (True, False)]), options.rounds):
+        results = measure_queries(order, options.directory, columns, options.queries)
+        if not options.only_queries:
+            for side in order:
+                results[side] |= run(side, options.directory, columns, bulk)
+        rounds.append(results)
     print("| | Stock | stratalog | Speedup |\n|---|--:|--:|--:|")
     for label in rounds[0][False]:
         stock, logged = ([results[side][label] for results in rounds] for side in (False, True))
-        speedup = median(a / b if label.endswith("(ms)") else b / a for a, b in zip(stock, logged))
-        print(f"| {label} | {median(stock):,.2f} | {median(logged):,.2f} | {speedup:.2f}x |")
+        ratios = [a / b if label.endswith("(ms)") else b / a for a, b in zip(stock, logged)]
+        speedup = f"{median(ratios):.2f}x ({min(ratios):.2f}–{max(ratios):.2f})"
+        print(f"| {label} | {median(stock):,.2f} | {median(logged):,.2f} | {speedup} |")
 
 
 if __name__ == "__main__":
