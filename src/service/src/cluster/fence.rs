@@ -20,7 +20,7 @@ use super::reconcile::Reconciler;
 use super::tasks::Tasks;
 use super::{status, sysdb};
 use crate::chroma::Collection;
-use crate::error::RpcResult;
+use crate::error::{RpcError, RpcResult};
 use crate::state::State;
 use crate::throttle::Throttle;
 
@@ -97,7 +97,7 @@ impl Fences {
             if self.is_prepared(&view) {
                 return Ok(Some(view));
             }
-            let work = Box::pin(Arc::clone(self).check_and_fence(view));
+            let work = Box::pin(Arc::clone(self).run(view));
             let Some(result) = self.tasks.run(id, work).await else {
                 self.state.metrics.record_failed_fence();
                 return Err(status::try_again(
@@ -122,10 +122,25 @@ impl Fences {
             && view.lost().is_empty()
     }
 
-    /// Checks a collection, and fences it unless that has been done in the history of `before`.
-    async fn check_and_fence(self: Arc<Self>, before: View) -> RpcResult<Registration> {
+    /// Runs one fence in its turn, and counts its failure even if no push is waiting any more.
+    async fn run(self: Arc<Self>, before: View) -> RpcResult<Registration> {
         let id = before.id;
         let _turn = self.turns.acquire().await;
+        let result = self.check_and_fence(before).await;
+        if let Err(RpcError::Status(status)) = &result
+            && status.code() == Code::Unavailable
+        {
+            self.state.metrics.record_failed_fence();
+            if let Some(suppressed) = self.warnings.admit() {
+                warn!(suppressed, "collection {id} rejects pushes until it is fenced: {}", status.message());
+            }
+        }
+        result
+    }
+
+    /// Checks a collection, and fences it unless that has been done in the history of `before`.
+    async fn check_and_fence(&self, before: View) -> RpcResult<Registration> {
+        let id = before.id;
         let Some((_, collection)) = self.reconciler.check(id).await? else {
             self.note_unregistered(before);
             return Ok(Registration::Unregistered);
@@ -182,14 +197,7 @@ impl Fences {
         {
             return Ok(());
         }
-        self.state.metrics.record_failed_fence();
         let message = format!("cannot fence collection {id} at chroma_sysdb: {}", sysdb::describe(&error));
-        if let Some(suppressed) = self.warnings.admit() {
-            warn!(
-                suppressed,
-                "{message}. It rejects pushes until the system database can register a compaction"
-            );
-        }
         Err(status::try_again(message).into())
     }
 

@@ -21,6 +21,8 @@ pub(crate) const CHROMA_CURSORS: [&str; 2] = [CHROMA_RETENTION_CURSOR, COMPACTIO
 const FENCED: &str = "stratalog.chroma.fenced";
 /// Holds a [`Refusal`].
 const REFUSED: &str = "stratalog.chroma.refused";
+/// The start of a stored [`Refusal::Recheck`].
+const RECHECK_TAG: &str = "recheck ";
 /// Marks a collection that holds the records that another has [skipped](super::reconcile).
 const SAVED: &str = "stratalog.chroma.saved";
 /// Holds a [`Deletion`].
@@ -34,10 +36,12 @@ const MAX_TIMERS: usize = 64;
 /// The reason why a collection refuses pushes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Refusal<'a> {
-    /// Chroma's position has passed these offsets without reading them. They are stored as two numbers.
+    /// The offsets that Chroma's position has passed without reading them, stored as two numbers.
     Missed(Range<LogOffset>),
-    /// Each check finds any other reason anew, so only a message for the operator is stored.
-    Other(&'a str),
+    /// A reason that each check finds anew. It is stored as [`RECHECK_TAG`] and a message for the operator.
+    Recheck(&'a str),
+    /// Any other value. Another version has stored it, possibly because Chroma has missed records.
+    Unrecognized(&'a [u8]),
 }
 
 /// The records up to `offset` had been compacted by the time `micros`.
@@ -158,16 +162,19 @@ impl Markers {
 
     /// Returns the reason why the collection refuses pushes, if it does.
     pub(crate) fn refusal(&self) -> Option<Refusal<'_>> {
-        match self.numbers(REFUSED) {
-            Some([start, end]) => Some(Refusal::Missed(LogOffset(start)..LogOffset(end))),
-            None => self.text(REFUSED).map(Refusal::Other),
+        let value = self.attributes.get(REFUSED)?;
+        if let Some([start, end]) = self.numbers(REFUSED) {
+            return Some(Refusal::Missed(LogOffset(start)..LogOffset(end)));
         }
+        let message = self.text(REFUSED).and_then(|text| text.strip_prefix(RECHECK_TAG));
+        Some(message.map_or(Refusal::Unrecognized(value), Refusal::Recheck))
     }
 
     pub(crate) fn refuse(&self, ingest: &Ingest, refusal: &Refusal<'_>) -> Result<()> {
         let value = match refusal {
-            Refusal::Missed(offsets) => format!("{} {}", offsets.start, offsets.end),
-            Refusal::Other(message) => (*message).to_owned(),
+            Refusal::Missed(offsets) => format!("{} {}", offsets.start, offsets.end).into_bytes(),
+            Refusal::Recheck(message) => format!("{RECHECK_TAG}{message}").into_bytes(),
+            Refusal::Unrecognized(value) => value.to_vec(),
         };
         ingest.collection(self.id).set_attribute(REFUSED, value)
     }
@@ -324,7 +331,7 @@ mod tests {
         markers().claim(&ingest).unwrap();
         markers().add_timer(&ingest, timer, |_| false).unwrap();
         markers().set_deletion(&ingest, deletion).unwrap();
-        markers().refuse(&ingest, &Refusal::Other("reason")).unwrap();
+        markers().refuse(&ingest, &Refusal::Recheck("reason")).unwrap();
         markers().set_saved(&ingest).unwrap();
         View::read(&ingest, id).unwrap().set_fenced(&ingest, "history").unwrap();
         let expected = [
@@ -332,7 +339,7 @@ mod tests {
             "stratalog.chroma.deleted=3 4000 5000",
             "stratalog.chroma.fenced=1 history",
             "stratalog.chroma.owner=",
-            "stratalog.chroma.refused=reason",
+            "stratalog.chroma.refused=recheck reason",
             "stratalog.chroma.saved=",
             "compaction",
             "stratalog.chroma.retention",
@@ -340,7 +347,7 @@ mod tests {
         assert_eq!(stored(), expected);
         assert!(markers().is_owned() && markers().timers().eq([timer]));
         assert_eq!(markers().deletion(deletion.end), Some(deletion));
-        assert_eq!(markers().refusal(), Some(Refusal::Other("reason")));
+        assert_eq!(markers().refusal(), Some(Refusal::Recheck("reason")));
 
         let missed = Refusal::Missed(LogOffset(6)..LogOffset(9));
         markers().refuse(&ingest, &missed).unwrap();

@@ -35,7 +35,7 @@ use crate::error::{RpcError, RpcResult};
 use crate::state::State;
 
 const MAX_ATTEMPTS: usize = 8;
-/// A collection without pushes or queries for this long may have to be checked again.
+/// The time without pushes or queries after which a collection may have to be checked again.
 const IDLE_TIME: Duration = Duration::from_hours(1);
 const REFUSED_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_REFUSED_PER_ROUND: usize = 100;
@@ -141,6 +141,9 @@ impl Reconciler {
             return Ok(Step::Changed);
         }
         if let Some(missed) = self.find_missed(&view, position) {
+            if let Some(refusal @ Refusal::Unrecognized(_)) = view.markers.refusal() {
+                return Err(self.refuse(&view, refusal, &explain_unrecognized(id, &missed, position)));
+            }
             let message = self.save_missed(&view, &missed, position)?;
             return Err(self.refuse(&view, Refusal::Missed(missed), &message));
         }
@@ -150,7 +153,7 @@ impl Reconciler {
         }
         if position.next() < before.offsets.start {
             let message = status::purged_too_early(id, position, before.offsets.start.previous());
-            return Err(self.refuse(&view, Refusal::Other(&message), &message));
+            return Err(self.refuse(&view, Refusal::Recheck(&message), &message));
         }
         view.markers.claim(ingest)?;
         self.move_cursor(&view, cursor, position)?;
@@ -229,7 +232,7 @@ impl Reconciler {
                      drop that cursor",
                     cursor.name
                 );
-                return Err(self.refuse(view, Refusal::Other(&message), &message));
+                return Err(self.refuse(view, Refusal::Recheck(&message), &message));
             }
         }
         Ok(())
@@ -242,8 +245,10 @@ impl Reconciler {
         let records = first_after_fence.max(view.compacted().next())..view.offsets.end;
         // After a restart, only the refusal tells these records from those that predate a restore of the log.
         let is_missed = match view.markers.refusal() {
-            Some(Refusal::Missed(_)) => position >= records.start,
-            _ => position >= records.end && view.is_fenced(&self.state.instance),
+            Some(Refusal::Missed(_) | Refusal::Unrecognized(_)) => position >= records.start,
+            Some(Refusal::Recheck(_)) | None => {
+                position >= records.end && view.is_fenced(&self.state.instance)
+            }
         };
         (is_missed && !records.is_empty()).then_some(records)
     }
@@ -344,6 +349,17 @@ fn is_concurrent_change(error: &RpcError) -> bool {
                 | LogError::Diverged { .. }
                 | LogError::Purged { .. }
         ))
+    )
+}
+
+/// Explains a refusal that leaves open whether Chroma has read `offsets`. If it has, writing them again could undo later
+/// changes.
+fn explain_unrecognized(id: StreamId, offsets: &Range<LogOffset>, position: LogOffset) -> String {
+    format!(
+        "another version of stratalogd has refused collection {id}, and Chroma may have missed {}, because its \
+         position is {position}. Pushes are refused. Save those records with `stratalog fork`, run `stratalog delete \
+         --force` on the refused collection, and write again only the changes that Chroma lacks",
+        describe(offsets)
     )
 }
 

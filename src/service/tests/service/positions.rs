@@ -422,6 +422,18 @@ async fn push_is_rejected_until_the_fence_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn fence_that_gets_no_position_counts_as_failed() {
+    let log = TestLog::new();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let id = chroma.create();
+    *chroma.fault.lock() = Fault::Down;
+    assert_rejected(service.push(&id, 1).await, Code::Unavailable, "chroma_sysdb");
+    assert_eq!(metric(service.status_address.unwrap(), "failed_fences_total"), Some(1));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn append_to_a_collection_of_chroma_waits_for_the_fence() {
     let log = TestLog::new();
     let chroma = Chroma::start();
@@ -698,6 +710,37 @@ async fn missed_records_outlast_a_restart_until_the_position_goes_back_or_they_a
     chroma.set_position(&ids[0], 0);
     for (id, offset) in ids.iter().zip([6, 21]) {
         assert_eq!(service.push(id, 1).await.unwrap().first_inserted_record_offset, Some(offset));
+    }
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unrecognized_refusal_lasts_until_the_position_goes_back() {
+    const REFUSED: &str = "stratalog.chroma.refused";
+    let log = TestLog::directory_only();
+    let chroma = Chroma::start();
+    let mut service = serve(&log, &chroma).await;
+    let values: [&[u8]; 4] = [b"Chroma has missed offsets 1 to 5", b"1 6 7", b"", b"\xff"];
+    let ids = values.map(|_| chroma.create());
+    for id in &ids {
+        service.push(id, 5).await.unwrap();
+    }
+    service.shutdown().await;
+
+    let mut service = serve(&log, &chroma).await;
+    for (id, value) in ids.iter().zip(values) {
+        let collection = service.ingest.collection(parse_id(id));
+        chroma.set_position(id, 20);
+        collection.set_attribute(REFUSED, value).unwrap();
+        for position in [20, 3] {
+            chroma.set_position(id, position);
+            let result = service.push(id, 1).await;
+            assert_rejected(result, Code::FailedPrecondition, "may have missed offsets 1 to 5");
+            assert_eq!(offsets(&service, id), 1..6);
+            assert_eq!(collection.attributes().unwrap()[REFUSED], value);
+        }
+        chroma.set_position(id, 0);
+        assert_eq!(service.push(id, 1).await.unwrap().first_inserted_record_offset, Some(6));
     }
     service.shutdown().await;
 }
