@@ -45,10 +45,11 @@ impl CommitCheck {
             [] => String::new(),
             _ => format!("check_epochs(${}, ${}) and ", first + 1, first + 2),
         };
-        // Plain SQL has no way to raise an error, so the expression makes an invalid cast.
+        // Plain SQL has no way to raise an error, so the expression makes an invalid cast. Its type gives
+        // the error an SQLSTATE that no other query causes.
         format!(
-            "(case when {epochs}clock_timestamp() < ${first} then 'true' \
-             else '{DEADLINE_EXPIRED}' end)::boolean"
+            "(case when {epochs}clock_timestamp() < ${first} then '0' \
+             else '{DEADLINE_EXPIRED}' end)::interval = '0'"
         )
     }
 

@@ -3,6 +3,7 @@
 //! That codec copies each message into a buffer that never shrinks, so an idle stream would keep the memory
 //! of its largest message. It also cannot send a message before all of it has been encoded.
 
+use std::error::Error as _;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -83,7 +84,40 @@ pub(crate) fn header(len: usize) -> Result<[u8; HEADER_BYTES], Status> {
     Ok([0, a, b, c, d])
 }
 
+/// The source of a status that [`malformed`] has created.
+#[derive(Debug, thiserror::Error)]
+#[error("the request is malformed")]
+struct Malformed;
+
 /// Returns the status that gRPC specifies for a request that cannot be parsed.
 pub(crate) fn malformed(reason: impl std::fmt::Display) -> Status {
-    Status::internal(format!("failed to decode the request: {reason}"))
+    let mut status = Status::internal(format!("failed to decode the request: {reason}"));
+    status.set_source(Arc::new(Malformed));
+    status
+}
+
+/// Returns whether a status is about a request that cannot be parsed.
+pub(crate) fn is_malformed(status: &Status) -> bool {
+    // Tonic's codec keeps only the text of prost's error.
+    status.source().is_some_and(|source| source.is::<Malformed>())
+        || status.message().starts_with("failed to decode Protobuf message")
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn only_undecodable_requests_are_malformed() {
+        let is_recognized =
+            |status: Status| status.into_http::<()>().extensions().get().is_some_and(is_malformed);
+        assert!(is_recognized(malformed("it is truncated")));
+        assert!(
+            String::decode(&[0xff][..])
+                .is_err_and(|error| is_recognized(Status::internal(error.to_string())))
+        );
+        assert!(!is_recognized(Status::data_loss("failed to decode a row from the database")));
+    }
 }

@@ -13,6 +13,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, 
 use tonic::{Code, Status};
 
 use super::traces::TraceExporter;
+use crate::messages::is_malformed;
 
 /// The interval at which buffered histogram samples are moved to their buckets.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -198,10 +199,10 @@ pub(crate) async fn instrument(
     // A failed call has its status in the headers. A successful one sends it in the trailers.
     let status = Status::from_header_map(response.headers());
     let code = status.as_ref().map_or(Code::Ok, Status::code);
-    // Tonic also uses `Internal` for malformed requests, which are the client's fault.
+    // gRPC also uses `Internal` for malformed requests, which are the client's fault.
     if let Some(status) = &status
         && matches!(code, Code::Internal | Code::DataLoss)
-        && !status.message().starts_with("failed to decode")
+        && !response.extensions().get().is_some_and(is_malformed)
     {
         tracing::error!("{path}: {}", status.message());
     }
