@@ -110,7 +110,7 @@ impl Handle {
 /// Abandons an append whose future is dropped, so that it cannot be written after the caller's next write.
 struct CancelOnDrop {
     ingest: Ingest,
-    /// This is `None` once the append has ended.
+    /// The append's token, or `None` once it has ended.
     token: Option<Cancellation>,
     /// Dropped after the cancellation. Later writes would wait for a batch that is dropped but not cancelled.
     pending: PendingSubmit,

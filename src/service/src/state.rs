@@ -37,9 +37,9 @@ pub(crate) struct State {
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) readiness: Mutex<Readiness>,
-    /// This is notified when the log can no longer accept writes.
+    /// Signals that the log can no longer accept writes.
     pub(crate) log_failed: Notify,
-    /// This is cancelled when streaming calls must end.
+    /// Signals that streaming calls must end.
     pub(crate) shutdown: CancellationToken,
 }
 

@@ -50,7 +50,9 @@ class Append:
                 except Exception as error:
                     self._error = error
                 except BaseException:
-                    self._error = ConflictError("the append was interrupted; read the log to see if it is stored")
+                    self._error = ConflictError(
+                        "the append was interrupted; read the log to see if it is stored"
+                    )
                     raise
                 finally:
                     if self._result is not None or self._error is not None:

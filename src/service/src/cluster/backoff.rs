@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// The wait after the second, the third and each further failure.
 const WAITS: [Duration; 3] = [Duration::from_mins(1), Duration::from_mins(4), Duration::from_mins(20)];
-/// After this many failures, the next one is the last.
+/// The number of failures after which the next one is the last.
 const LAST_CHANCE: u32 = 4;
 
 /// The collections whose compaction keeps failing. Losing this state only causes one more attempt.

@@ -16,7 +16,7 @@ use crate::limits::CallResources;
 use crate::state::CancelOnDrop;
 
 const CAPACITY: usize = 4_096;
-/// A request without a deadline is assumed to be retried for this long.
+/// How long a request without a deadline is assumed to be retried.
 const RETRY_PERIOD: Duration = Duration::from_hours(1);
 
 /// Holds the encoded response or the error once the request has completed.

@@ -61,7 +61,7 @@ pub(crate) struct Budget {
     work: Pool,
     writes: Pool,
     reads: Pool,
-    /// These let small messages overtake large ones, whose clients may be slow.
+    /// Separate pools let small messages overtake large ones, whose clients may be slow.
     small_uploads: Pool,
     small_reads: Pool,
     window_bytes: u32,

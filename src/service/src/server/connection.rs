@@ -27,7 +27,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 pub(super) struct Connection {
     stream: Box<dyn Transport>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// This is set once the sending side is shut down.
+    /// The timer that starts when the sending side is shut down.
     linger: Option<Pin<Box<Sleep>>>,
     /// The bytes that have been read since the last yield.
     received: usize,

@@ -22,7 +22,7 @@ use crate::messages::{HEADER_BYTES, RawBody, malformed};
 const INCLUDED_BYTES: u64 = CALL_BYTES / 4;
 /// The copies of a message that exist in addition to it: the converted records, and the encoded batch.
 const COPIES: u64 = 2;
-/// The unread data of this many streams per connection is not counted.
+/// The number of streams per connection whose unread data is not counted.
 const UNCOUNTED_WINDOWS: usize = 2;
 
 pub(super) struct RequestBody {

@@ -24,7 +24,7 @@ const MAX_LISTED: usize = 50;
 /// The maximum number of cursor names to report. Those with the least lag are summed under [`OTHER_CURSORS`].
 const MAX_CURSOR_NAMES: usize = 200;
 const OTHER_CURSORS: &str = "(other)";
-/// Totals visit every collection, so they are reused for one minute per this many collections.
+/// The number of collections that extends the reuse of totals by one minute. Computing them visits every collection.
 const COLLECTIONS_PER_MINUTE: u64 = 10_000;
 const MAX_TOTALS_MINUTES: u64 = 10;
 /// The time that a scrape waits for the backend before falling back to cached statistics.

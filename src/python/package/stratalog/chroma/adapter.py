@@ -35,7 +35,7 @@ FORWARDED = {
     ),
     *("attach_function", "get_attached_function", "detach_function"),
 }
-"""These involve no data, or an embedded Chroma refuses them."""
+"""The methods that involve no data, or that an embedded Chroma refuses."""
 
 
 class _StoredFunction:

@@ -56,10 +56,10 @@ Opener = Callable[[int], Store]
 LENGTH = struct.Struct("<Q")
 BUILT_IN_TYPES: dict[type, Any] = {str: str.__str__, int: int, float: float, dict: dict, list: list}
 WATCH_SECONDS = 1.0
-"""At this interval, an idle owner checks whether its database was removed and it has to make way."""
+"""The interval at which an idle owner checks whether its database was removed and it has to make way."""
 MAX_REPEATS = 100
 MAX_CRASHES = 2
-"""A call is given up once this many owners have crashed during it. One crash can be a coincidence."""
+"""The number of crashed owners at which a call is given up. One crash can be a coincidence."""
 MAX_TIMEOUT_SECONDS = 1e6
 
 
@@ -180,11 +180,11 @@ class Owner:
         self._opened, self._closed, self._closing = threading.Event(), threading.Event(), threading.Lock()
         self._guests: set[_Channel] = set()
         self._callers: set[_Channel] = set()
-        """These guests are waiting for a reply."""
+        """The guests that are waiting for a reply."""
         self._is_leaving = False
         self._directory = directory
         self._name = name = uuid4().hex + uuid4().hex
-        """The address is a hash of this. A guest proves itself with one half, and the owner with the other."""
+        """The secret behind the address. A guest proves itself with one half, and the owner with the other."""
         with ExitStack() as resources:
             resources.callback(self._dismiss_guests)  # They find the directory unlocked by then.
             lock = resources.enter_context(locked(directory, timeout))
@@ -460,7 +460,7 @@ class Link:
         elif owner.uses_gevent:
             cause = (
                 "it uses gevent and does not yield, as the master of `gunicorn --preload` never does; open the "
-                "client only in the workers"
+                "client only in the workers, on first use or without --preload"
             )
         else:
             cause = "one of its threads keeps the GIL, or it gets no CPU time; wait, or raise `timeout`"

@@ -20,7 +20,7 @@ from ..store.state import Manifest
 logger = logging.getLogger("stratalog")
 
 VISIBILITY_SECONDS = 0.1
-"""It can take this long until another process sees a write that was acknowledged."""
+"""The longest time until another process sees a write that was acknowledged."""
 
 
 def read_log(directory: Directory) -> Ingest:

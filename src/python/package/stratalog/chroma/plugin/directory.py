@@ -31,11 +31,11 @@ _TEMP_DIR = "stratalog.unfinished"
 _GUARD_TRIGGER = "stratalog_has_the_log"
 _GUARD_MESSAGE = "the log of this directory is kept by stratalog: open it with stratalog.chroma.settings()"
 _DEFAULT_CLIENT_TABLES = {"acquire_write", "embedding_metadata_array"}
-"""The default client of chromadb 1.5.9 always creates these tables, and ``SegmentAPI`` never does."""
+"""The tables that the default client of chromadb 1.5.9 always creates, and ``SegmentAPI`` never does."""
 _BUSY_TIMEOUT = 1000
-"""A connection waits this many seconds for a locked database, as Chroma's own do."""
+"""How many seconds a connection waits for a locked database. Chroma's own wait as long."""
 _SIZE_LIMITS = {"max_batch_bytes": 256 << 20, "max_record_bytes": 256 << 20}
-"""These are the highest supported limits, since Chroma's queue restricts only the number of records."""
+"""The highest supported limits, since Chroma's queue restricts only the number of records."""
 
 
 def has_queue(db: SqliteDB) -> bool:

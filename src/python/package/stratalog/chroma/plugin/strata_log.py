@@ -60,9 +60,9 @@ class StrataLog(Producer, Consumer):
         self._lock = RLock()
         self._log: SharedLog | None = None
         self._subscriptions: dict[UUID, UUID] = {}
-        """This maps each subscription to its collection."""
+        """The collection of each subscription."""
         self._segments: dict[UUID, set[UUID]] = {}
-        """This maps each collection to the subscriptions of its segments."""
+        """The subscriptions of each collection's segments."""
         if not system._running:
             self.require(SqliteDB)  # Makes the system start the database first.
 

@@ -45,9 +45,9 @@ Handler = Callable[..., Awaitable[Reply]]
 Send = Callable[[Message], Awaitable[None]]
 
 THREADS = 64
-"""Each pool has this many threads. Concurrent writers share a sync of the log."""
+"""The number of threads in each pool. Concurrent writers share a sync of the log."""
 WORK_SHARE = 0.9
-"""Threads cannot be cancelled, so they give up after this share of the timeout, in time to report why."""
+"""The share of the timeout after which a thread gives up, in time to report why. It cannot be cancelled."""
 TENANT = "/api/v2/tenants/{tenant}"
 DATABASE = TENANT + "/databases/{database}"
 COLLECTION = DATABASE + "/collections/{collection}"
@@ -58,7 +58,7 @@ CONSTANTS = {
     "/api/v2/auth/identity": {"user_id": "", "tenant": DEFAULT_TENANT, "databases": [DEFAULT_DATABASE]},
     "/api/v2/healthcheck": {"is_executor_ready": True, "is_log_client_ready": True},
 }
-"""These replies of Chroma 1.5.9 never change."""
+"""The replies of Chroma 1.5.9 that never change."""
 METRICS = {
     "chroma_up": ("up", "Whether Chroma is running."),
     "backlog": ("backlog_records", "Acknowledged records that Chroma has not applied."),

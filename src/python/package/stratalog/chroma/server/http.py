@@ -21,7 +21,7 @@ ERRORS = {400: "InvalidArgumentError", 401: "AuthorizationError", 404: "NotFound
 TOKEN_HEADERS = ("authorization", "x-chroma-token")
 MAX_HEAD_BYTES = 64 << 10
 MAX_BODIES = 8
-"""The bodies of all requests in progress are limited to this many times the limit for one."""
+"""The limit on the bodies of all requests in progress, as a multiple of the limit for one."""
 
 
 class BoundedProtocol(HttpToolsProtocol):
@@ -53,7 +53,7 @@ class Call(NamedTuple):
     headers: dict[str, str]
     body: bytes = b""
     deadline: float = math.inf
-    """After this monotonic time, the request must not start to change anything."""
+    """The monotonic time after which the request must not start to change anything."""
 
     @property
     def content_type(self) -> dict[str, str]:

@@ -25,11 +25,11 @@ from .survivors import Write
 from .tasks import warn
 
 MAX_RECORDS = 5461
-"""Chroma accepts at most this many records in one request."""
+"""The most records that Chroma accepts in one request."""
 BATCH_RECORDS = 32
-"""This many records outweigh the fixed cost of a request, so waiting for more would only leave Chroma idle."""
+"""The batch size that outweighs the fixed cost of a request. Waiting for more would only leave Chroma idle."""
 STALL_SECONDS = 10.0
-"""If Chroma neither responds nor fails for this long, writers stop waiting for it, as in an outage."""
+"""How long writers wait for a Chroma that neither responds nor fails, before they assume an outage."""
 
 
 @dataclass
@@ -39,13 +39,13 @@ class Queue:
     history: History
     newest: int = 0
     offset: int = 0
-    """The last write has the SeqId ``newest`` and this log offset."""
+    """The log offset of the last write, whose SeqId is ``newest``."""
     acknowledged: int = 0
-    """Reads wait for the writes through this SeqId."""
+    """The SeqId of the last write that reads wait for."""
     schema_changed: int = 0
-    """No write after this SeqId has added a metadata key or type to the schema."""
+    """The SeqId of the last write that may have added a metadata key or type to the schema."""
     step_records: int = MAX_RECORDS
-    """This is halved to find a write that Chroma rejects."""
+    """The most records in one step. It is halved to find a write that Chroma rejects."""
     gate: Gate = field(default_factory=Gate)
 
 
@@ -65,7 +65,7 @@ class Applier:
     ) -> None:
         self.pace = Pace(options.max_lag)
         self.applied = 0
-        """This many records have been applied since the store was opened."""
+        """The number of records that have been applied since the store was opened."""
         self._log = log
         self._catalog = catalog
         self._cache = cache
@@ -74,13 +74,13 @@ class Applier:
         self._changed = cache.changed
         self._queues: dict[str, Queue] = {}
         self._pending: dict[str, Queue] = {}
-        """These queues may have a backlog. They are in the order in which they get their turn."""
+        """The queues that may have a backlog, in the order in which they get their turn."""
         self._due = 0.0
-        """The writes stop lingering at this monotonic time."""
+        """The monotonic time at which the writes stop lingering."""
         self._waiting = 0
-        """The writers of this many records are waiting in ``keep_pace``."""
+        """The number of records whose writers are waiting in ``keep_pace``."""
         self._in_flight = 0
-        """The backlog had this many records at the start of the current round."""
+        """The number of records in the backlog at the start of the current round."""
         self._stalled_at: int | None = None
         for key in catalog.entries:
             queue = self.refresh(key)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ..._native import LogRecord
 
 MAX_REQUESTS = 16
-"""This bounds the time between two updates of the applied position."""
+"""The most requests in one step, which bounds the time between two updates of the applied position."""
 INSERTS = ("add", "upsert")
 
 Request = list[LogRecord]

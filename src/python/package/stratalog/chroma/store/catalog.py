@@ -122,11 +122,11 @@ class Catalog:
         self.entries: dict[str, Entry] = {}
         """The collections are listed by key, in the order of their creation."""
         self.window = DEFAULT_WINDOW
-        """Writes stay in the history for this many seconds."""
+        """How many seconds writes stay in the history."""
         self.start = Point(0, 0)
-        """The events through this point have been folded."""
+        """The point through which the events have been folded."""
         self.mentioned: set[str] = set()
-        """The collections with these keys have existed since ``start``."""
+        """The keys of the collections that have existed since ``start``."""
         self.lock = threading.RLock()
         self.stream = Events(log, CATALOG)
         self._keys: dict[tuple[Scope, str], str] = {}

@@ -31,9 +31,9 @@ logger = logging.getLogger("stratalog")
 
 HEARTBEAT_SECONDS = 1.0
 EXIT_SECONDS = 5.0
-"""Chroma may take this long to exit after a lost connection."""
+"""How long Chroma may take to exit after a lost connection."""
 HANG_SECONDS = 60.0
-"""Chroma hangs if a request is unanswered for this long, plus the time that a slow disk needs for its files."""
+"""The time without an answer that counts as a hang, apart from what a slow disk needs for Chroma's files."""
 READ_BYTES_PER_SECOND = 10_000_000
 MAX_PATIENCE = 16
 
@@ -99,14 +99,14 @@ class Child(Engine):
         self._lock = lock
         self._timeout = timeout
         self._process: subprocess.Popen[bytes] | None = None
-        """This is ``None`` once Chroma is being stopped."""
+        """Chroma's process, or ``None`` once it is being stopped."""
         self._stopping = threading.Event()
         self._ending: Future[Fault] = Future()
         self._ending.set_result(Fault("Chroma has not started", False))
         self._patience = 1
-        """This factor doubles with each hang, in case Chroma was only slow."""
+        """The factor on the time that counts as a hang. Each hang doubles it, in case Chroma was only slow."""
         self._requests: list[object] = []
-        """These requests are unanswered. The oldest is first."""
+        """The unanswered requests, oldest first."""
 
     def start(self) -> None:
         # A bound socket that does not listen keeps the port from being assigned to others.

@@ -20,7 +20,7 @@ logger = logging.getLogger("stratalog")
 
 DEAD_LETTERS = "chroma/dead_letters"
 NOTES = ("#seq_id", "#tenant", "#database", "#collection", "#error")
-"""These metadata keys hold the other fields of a ``DeadLetter``. Chroma forbids such keys."""
+"""The metadata keys that hold the other fields of a ``DeadLetter``. Chroma forbids such keys."""
 
 
 class DeadLetter(NamedTuple):
@@ -45,7 +45,7 @@ class RejectedError(Error):
 
     count: int
     dead_letters: list[DeadLetter]
-    """This lists the first 100 of the rejected writes."""
+    """The first 100 of the rejected writes."""
 
 
 class DeadLetters:

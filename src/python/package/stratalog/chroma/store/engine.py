@@ -38,8 +38,8 @@ DATABASE = "cache"
 SAMPLES = 8
 SPARE_DESCRIPTORS = 16
 INDEX_CACHE_SIZE = 65536
-"""A Chroma server caches this many indexes. An embedded Chroma caches so few that it evicts some, and then
-reads them without the writes since their last save. The store restarts Chroma instead."""
+"""The number of indexes that a Chroma server caches. An embedded Chroma caches so few that it evicts some, and
+then reads them without the writes since their last save. The store restarts Chroma instead."""
 
 _parse_id = lru_cache(maxsize=1024)(UUID)
 
@@ -49,7 +49,7 @@ class Fault(NamedTuple):
 
     reason: str
     is_damage: bool
-    """This is true if filling the collection again can help."""
+    """Whether filling the collection again can help."""
 
 
 class DamageError(Exception):
@@ -140,7 +140,7 @@ class Engine:
 
     remote = False
     host: ClassVar[int | None] = None
-    """Chroma has run in the process with this ID. It hangs in a fork of that process, which lacks its threads."""
+    """The ID of the process in which Chroma has run. Chroma hangs in a fork of it, which lacks its threads."""
 
     def __init__(self, directory: Path, settings: Settings) -> None:
         self.directory = directory

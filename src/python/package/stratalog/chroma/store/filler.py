@@ -28,13 +28,13 @@ from .tasks import Task, running_tasks, warn
 logger = logging.getLogger("stratalog")
 
 MAX_OPEN = 4
-"""At most this many fills can be in progress. Each has a temporary file."""
+"""The most fills that can be in progress. Each has a temporary file."""
 MAX_ROUNDS = 8
 WANTED_SECONDS = 60.0
-"""A collection keeps its priority for this long after a client has asked for it."""
+"""How long a collection keeps its priority after a client has asked for it."""
 MAX_FILLS = 30
 FILL_PERIOD_SECONDS = 3600.0
-"""``MAX_FILLS`` applies to this period, and stops repairs that do not last."""
+"""The period to which ``MAX_FILLS`` applies. That limit stops repairs that do not last."""
 
 
 class _Superseded(Exception):
@@ -44,16 +44,16 @@ class _Superseded(Exception):
 @dataclass
 class _Job:
     size: int
-    """The history has this many records."""
+    """The number of records in the history."""
     result: Future[None] | None = None
-    """This is set if the fill was requested."""
+    """The future that receives the outcome, if the fill was requested."""
     steps: Generator[bool, None, None] | None = None
     uses_chroma: bool = True
     """Each of the ``steps`` yields whether the next one needs the cache to be locked."""
     replica: Replica | None = None
     task: Task | None = None
     needed: int = 0
-    """The last attempt failed because it needed this many free bytes."""
+    """The free bytes that the last attempt needed, if it failed for lack of them."""
     wanted_at: float = -math.inf
 
     def stop(self) -> None:
@@ -79,9 +79,9 @@ class Filler:
     ) -> None:
         self.totals = Counter(repairs=0, repair_failures=0)
         self.steps = 0
-        """This increases while fills make progress."""
+        """A counter that increases while fills make progress."""
         self.is_tidying = False
-        """This is true while deleted collections are about to become garbage."""
+        """Whether deleted collections are about to become garbage."""
         self._catalog = catalog
         self._cache = cache
         self._applier = applier

@@ -17,11 +17,11 @@ from .streams import PRODUCER_SECONDS, naming_cure
 logger = logging.getLogger("stratalog")
 
 FOLDS_PER_WINDOW = 10
-"""A fold copies a whole collection, so it waits until the history exceeds its window by this fraction."""
+"""The most folds of a collection within one window. Each copies the whole collection."""
 CHECKS_PER_WINDOW = 40
 MAX_CHECK_SECONDS = 3600.0
 REST_FACTOR = 10
-"""After a pass, the thread rests for this many times as long as the pass took."""
+"""The thread's rest after a pass, as a multiple of the time that the pass took."""
 
 
 class Folder:

@@ -20,10 +20,10 @@ from .locks import POLL_SECONDS
 logger = logging.getLogger("stratalog")
 
 ORPHAN_SECONDS = 3.0
-"""Commands wait this long for the lock, which another command or a killed owner's Chroma can hold briefly."""
+"""How long commands wait for the lock, which another command or a killed owner's Chroma can hold briefly."""
 
 _LOCKS: dict[int, Path] = {}
-"""This maps the descriptor of each lock that this process holds to the log in that directory."""
+"""The log of each directory that this process has locked, by the descriptor of the lock."""
 
 
 class OwnerInfo(NamedTuple):
@@ -31,13 +31,13 @@ class OwnerInfo(NamedTuple):
 
     pid: int | None = None
     url: str | None = None
-    """This is set if the owner is a server."""
+    """The owner's URL, if it is a server."""
     socket: str = ""
-    """The address of the owner's socket is derived from this secret."""
+    """The secret from which the address of the owner's socket is derived."""
     network: str = ""
-    """The socket can be reached only from this network namespace."""
+    """The only network namespace from which the socket can be reached."""
     uses_gevent: bool = False
-    """This is true if gevent has replaced the owner's threads, which then run only while its hub does."""
+    """Whether gevent has replaced the owner's threads, which then run only while its hub does."""
 
     @classmethod
     def of_this_process(cls, url: str | None, socket: str) -> OwnerInfo:

@@ -10,7 +10,7 @@ from .batching import Request
 MIN_RECORDS = 64
 """A request has a fixed cost, so a smaller one would slow down writers without helping readers."""
 MAX_RECORDS = 2048
-"""This bounds the error when the next writes are much more expensive than those that were measured."""
+"""The highest limit per second of lag, in case the next writes cost much more than those that were measured."""
 
 
 class Pace:

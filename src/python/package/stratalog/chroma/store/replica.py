@@ -20,9 +20,9 @@ from .tasks import Task
 from .validation import MAX_VALUES
 
 MIN_FAILURES = 3
-"""A single write must fail this many times, while its collection accepts others, before it is given up."""
+"""How often a single write must fail, while its collection accepts others, before it is given up."""
 MAX_RESTARTS = 6
-"""A fill may start again this many times because a write has made the collection unusable."""
+"""How often a fill may start again because a write has made the collection unusable."""
 TEXT_FACTOR = 6
 """Chroma stores text several times, and indexes each three characters of it."""
 
@@ -52,10 +52,10 @@ class Replica:
         self.entry = entry
         self.count = 0
         self.needed = 0
-        """Chroma will use about this many bytes."""
+        """An estimate of the bytes that Chroma will use."""
         self.written = 0
         self.rejected: list[tuple[Write, Exception]] = []
-        """Chroma does not accept these writes, in addition to the skipped ones."""
+        """The writes that Chroma does not accept, in addition to the skipped ones."""
         self._engine = engine
         self._history = history
         self._proven = proven
@@ -63,9 +63,9 @@ class Replica:
         self._task = task
         self._survivors = Survivors()
         self._suspects: set[str] = set()
-        """The records with these IDs were in requests that damaged the collection."""
+        """The IDs of the records in requests that damaged the collection."""
         self._damaging: dict[int, Exception] = {}
-        """This maps the SeqId of each single write that damaged the collection to its error."""
+        """The error of each single write that damaged the collection, by its SeqId."""
 
     def close(self) -> None:
         self._survivors.close()

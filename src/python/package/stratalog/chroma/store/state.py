@@ -15,34 +15,34 @@ from .streams import Events
 
 MANIFEST = "chroma/cache"
 MIN_REWRITE_INTERVAL = 256
-"""The whole manifest is written again after at least this many changes, so that those can be purged."""
+"""The fewest changes after which the whole manifest is written again, so that they can be purged."""
 
 
 class CollectionState(NamedTuple):
     """Describes where one collection is in the cache, and which writes it has."""
 
     name: str = ""
-    """Chroma knows the collection by this random name, which clients never see."""
+    """The collection's random name in Chroma, which clients never see."""
     id: str = ""
-    """Chroma has assigned this ID. It is empty if the collection has to be filled from the log."""
+    """The collection's ID in Chroma. It is empty if the collection has to be filled from the log."""
     position: int = 0
-    """Chroma has applied the writes through this SeqId, or had before the collection was invalidated."""
+    """The SeqId of the last write that Chroma has applied, or had before the collection was invalidated."""
     offset: int = 0
-    """The write at ``position`` has this log offset."""
+    """The log offset of the write at ``position``."""
     directory: str = ""
-    """The vector index is in this subdirectory of the cache."""
+    """The subdirectory of the cache that has the vector index."""
     files: list[int] = []
-    """The index files had these sizes and times when they were last synced. See ``stamp_index``."""
+    """The sizes and times of the index files when they were last synced. See ``stamp_index``."""
     unsaved: int = 0
-    """Chroma has received this many writes since it last saved the index."""
+    """The number of writes that Chroma has received since it last saved the index."""
     threshold: int = 1
-    """Chroma overwrites the index files when ``unsaved`` reaches this number."""
+    """The value of ``unsaved`` at which Chroma overwrites the index files."""
     failures: int = 0
-    """This many consecutive attempts to use or fill the collection have failed."""
+    """The number of consecutive attempts to use or fill the collection that have failed."""
     error: str | None = None
-    """If this is set, the store has given up on the collection for this reason."""
+    """The reason why the store has given up on the collection, if it has."""
     checksum: int | None = None
-    """The index files have this CRC-32. Closing the database computes it, and saving the index clears it."""
+    """The CRC-32 of the index files. Closing the database computes it, and saving the index clears it."""
 
     def invalidated(self) -> CollectionState:
         """Return the state in which the collection has to be filled again.
@@ -62,19 +62,19 @@ class Fingerprint(NamedTuple):
     """Distinguishes the cache's directory from a copy, and from an earlier or later version of itself."""
 
     tenant: str = ""
-    """All collections belong to this random tenant, so that others cannot find them through Chroma's port."""
+    """The tenant of all collections. It is random, so that others cannot find them through Chroma's port."""
     chroma: str = ""
-    """This version of Chroma has written the files."""
+    """The version of Chroma that has written the files."""
     marker: int = 0
-    """The cache's marker file contains this SeqId of a record of the manifest."""
+    """The contents of the cache's marker file, which are the SeqId of a record of the manifest."""
     sqlite: Stamp = Stamp()
-    """The SQLite file had this change counter, size and time when it was last synced."""
+    """The change counter, size and time of the SQLite file when it was last synced."""
     origin: str = ""
-    """This value of ``files.origin`` changes if the directory is copied."""
+    """The value of ``files.origin``, which changes if the directory is copied."""
     mount: str = ""
-    """This value of ``files.mount`` changes if the machine restarts or the volume is mounted again."""
+    """The value of ``files.mount``, which changes if the machine restarts or the volume is mounted again."""
     checksum: int | None = None
-    """The SQLite file has this CRC-32. It is set only while the database is closed."""
+    """The CRC-32 of the SQLite file. It is set only while the database is closed."""
 
 
 def proven_tenant(log: Ingest) -> str:
@@ -101,7 +101,7 @@ class Manifest:
         self.states: dict[str, CollectionState] = {}
         self.fingerprint = Fingerprint()
         self.seq_id = 0
-        """The newest record has this SeqId."""
+        """The SeqId of the newest record."""
         self._stream = Events(log, MANIFEST)
         self._provisional: dict[str, CollectionState] = {}
         self._lock = threading.Lock()

@@ -35,7 +35,7 @@ class Task:
     """Work in phases. While it lasts, a locked file in ``directory`` describes it to other processes."""
 
     draws_bars: ClassVar[bool] = False
-    """If this is true, tasks draw on standard error instead of logging."""
+    """Whether tasks draw on standard error instead of logging."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / uuid4().hex
