@@ -2,6 +2,7 @@
 
 mod crash;
 mod engines;
+mod sample;
 mod sync_check;
 
 use std::fs;
@@ -13,7 +14,9 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use stratalog_bench::engine::EngineInfo;
-use stratalog_bench::{Dataset, Machine, Report, Runner, Sample, Settings, Workload, read_csv, write_csv};
+use stratalog_bench::{
+    Dataset, Machine, RECOVERY_MEBIBYTES, Report, Runner, Sample, Settings, Workload, read_csv, write_csv,
+};
 
 /// Compare stratalog with disk baselines and other storage engines.
 #[derive(Debug, Parser)]
@@ -22,11 +25,11 @@ struct Args {
     /// Directory for temporary data, on the disk to measure
     #[arg(long, default_value = "target/bench-data")]
     dir: PathBuf,
-    /// Directory for rounds.csv and throughput.svg
+    /// Directory for rounds.csv and the charts
     #[arg(long, default_value = "target/compare")]
     out: PathBuf,
-    /// Number of rounds per workload
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
+    /// Number of rounds per workload. A confidence interval needs six, and nine let it ignore two outliers
+    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..=1000))]
     rounds: u16,
     /// Duration of one measurement
     #[arg(long, default_value_t = 0.5)]
@@ -37,7 +40,7 @@ struct Args {
     /// Include only these engines
     #[arg(long, value_delimiter = ',', value_parser = engines::find)]
     engines: Vec<EngineInfo>,
-    /// Record sizes in bytes [default: 2048, or sizes that suit the workload]
+    /// Record sizes in bytes. The ingest workloads always use real records of about 2048 [default: 2048, or sizes that suit the workload]
     #[arg(long, value_delimiter = ',',
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=262_144))]
     record_bytes: Vec<usize>,
@@ -86,6 +89,7 @@ impl Args {
 
     fn record_sizes(&self, workload: Workload) -> &[usize] {
         match workload {
+            Workload::Ingest { .. } => &[2048],
             _ if !self.record_bytes.is_empty() => &self.record_bytes,
             Workload::DurableBatches => &[256, 2048, 6656],
             Workload::OpenLoop { .. } => &[256, 2048],
@@ -124,8 +128,12 @@ fn main() -> Result<()> {
     }
 }
 
-fn run(args: &Args) -> Result<()> {
-    let mut workloads = [1, 16, 64].map(|producers| Workload::Durable { producers }).to_vec();
+/// Returns all workloads in report order.
+fn workloads(quick: bool) -> Result<Vec<Workload>> {
+    let records = &*sample::records()?.leak();
+    let ingest = |(producers, batch_records)| Workload::Ingest { records, producers, batch_records };
+    let mut workloads = [(1, 1), (1, 100), (16, 1), (16, 100)].map(ingest).to_vec();
+    workloads.extend([1, 16, 64].map(|producers| Workload::Durable { producers }));
     workloads.extend([Workload::DurableBatches, Workload::Pipelined]);
     workloads.extend([Workload::Buffered, Workload::BufferedBatches]);
     let queue = |(batch_records, purge_interval)| Workload::Queue { batch_records, purge_interval };
@@ -133,7 +141,15 @@ fn run(args: &Args) -> Result<()> {
     workloads.extend([Workload::SequentialRead, Workload::RandomRead, Workload::Open]);
     workloads.extend([25, 50].map(|load_percent| Workload::OpenLoop { load_percent }));
     workloads.extend([Workload::BulkLoad, Workload::ColdReplay, Workload::ColdStreamRead]);
-    workloads.extend([Workload::Recovery(crash::run_child), Workload::BufferedRecovery(crash::run_child)]);
+    let sizes: &[u64] = if quick { &[2] } else { &RECOVERY_MEBIBYTES };
+    workloads
+        .extend(sizes.iter().map(|&mebibytes| Workload::Recovery { mebibytes, crash: crash::run_child }));
+    workloads.push(Workload::BufferedRecovery(crash::run_child));
+    Ok(workloads)
+}
+
+fn run(args: &Args) -> Result<()> {
+    let mut workloads = workloads(args.quick)?;
     for prefix in &args.only {
         let is_known = workloads.iter().any(|workload| workload.to_string().starts_with(prefix));
         ensure!(is_known, "no workload starts with {prefix:?}; see --list");
@@ -163,8 +179,10 @@ fn run(args: &Args) -> Result<()> {
         ensure!(!machine.in_memory, "{} is in memory; choose a disk with --dir", args.dir.display());
         Report::new(Some(machine), &measure(args, &workloads, &engines)?)
     };
-    let path = args.out.join("throughput.svg");
-    fs::write(&path, report.to_svg()?).with_context(|| format!("failed to write {}", path.display()))?;
+    write_file(&args.out.join("throughput.svg"), &report.throughput_svg()?)?;
+    if let Some(svg) = report.recovery_svg()? {
+        write_file(&args.out.join("recovery.svg"), &svg)?;
+    }
     write!(stdout(), "{report}")?;
     if args.skip_sync_check {
         eprintln!("warning: the sync check was skipped");
@@ -177,11 +195,20 @@ fn run(args: &Args) -> Result<()> {
 
 fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Result<Vec<Sample>> {
     let settings = args.settings()?;
-    // A cold replay keeps the data of all engines at once, and some store it twice. Leave 1 GiB for other users of the disk.
-    let required_gib = (16 * settings.append_bytes).div_ceil(1 << 30) + 1;
+    // A cold replay and a recovery keep the data of all engines at once, and some store it twice.
+    let required_bytes = workloads.iter().map(|workload| match workload {
+        Workload::Recovery { mebibytes, .. } if workload.has_large_log() => 6 * (mebibytes << 20),
+        _ => 16 * settings.append_bytes,
+    });
+    // Leave 1 GiB for other users of the disk.
+    let required_gib = required_bytes.max().unwrap_or(0).div_ceil(1 << 30) + 1;
     let stat = rustix::fs::statvfs(&args.dir)?;
     let free_gib = stat.f_bavail.saturating_mul(stat.f_frsize) >> 30;
-    ensure!(free_gib >= required_gib, "{} needs {required_gib} GiB of free space", args.dir.display());
+    ensure!(
+        free_gib >= required_gib,
+        "{} needs {required_gib} GiB of free space; choose another with --dir, or fewer workloads with --only",
+        args.dir.display()
+    );
     let dir = tempfile::TempDir::with_prefix_in("stratalog-compare-", &args.dir)?;
 
     if !args.skip_sync_check && workloads.iter().any(|workload| workload.is_durable()) {
@@ -202,6 +229,10 @@ fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Resul
         }
     }
     Ok(samples)
+}
+
+fn write_file(path: &Path, contents: &str) -> Result<()> {
+    fs::write(path, contents).with_context(|| format!("failed to write {}", path.display()))
 }
 
 fn create_dir(dir: &Path) -> Result<()> {

@@ -55,7 +55,7 @@ fn is_sustained_append(workload: Workload) -> bool {
 }
 
 const fn baseline(name: &'static str, supports: fn(Workload) -> bool, open: OpenFn) -> EngineInfo {
-    EngineInfo { name, can_reopen: false, warm_up_bytes: 1 << 20, supports, open }
+    EngineInfo { can_reopen: false, supports, ..EngineInfo::new(name, open) }
 }
 
 fn buffered_capacity(config: Config) -> u64 {

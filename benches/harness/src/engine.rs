@@ -6,6 +6,7 @@ use anyhow::{Result, bail};
 use stratalog::Log;
 
 use crate::Workload;
+use crate::ingest::OpenQueueFn;
 
 /// Describes an engine and how to open it.
 #[derive(Debug, Clone, Copy)]
@@ -14,31 +15,41 @@ pub struct EngineInfo {
     pub name: &'static str,
     /// Whether the engine finds its records again after it was closed. Most [baselines](crate::baseline) do not.
     pub can_reopen: bool,
-    /// Number of bytes to append before the engine reaches its steady state.
-    pub warm_up_bytes: u64,
-    /// Returns whether the engine can run a workload.
+    /// Whether the engine overwrites its old files. It then needs a longer warm-up to reach its steady state.
+    pub recycles: bool,
+    /// Returns whether the engine can run a workload other than [`Workload::Ingest`].
     pub supports: fn(Workload) -> bool,
     /// Opens or creates the engine in an existing directory.
     pub open: OpenFn,
+    /// Creates the engine as a queue for [`Workload::Ingest`], if it can be one.
+    pub open_queue: Option<OpenQueueFn>,
 }
 
 /// The type of [`EngineInfo::open`].
 pub type OpenFn = fn(&Path, Config) -> Result<Box<dyn Engine>>;
 
 impl EngineInfo {
-    /// Describes an engine that needs 8 MiB of warm-up and supports the blocking, closed-loop workloads that need
-    /// no separate streams.
+    /// Describes an engine that supports the blocking, closed-loop workloads that need neither separate streams nor a
+    /// large log.
     pub const fn new(name: &'static str, open: OpenFn) -> Self {
-        let supports = |workload| {
-            !matches!(
-                workload,
-                Workload::Pipelined
-                    | Workload::OpenLoop { .. }
-                    | Workload::ColdStreamRead
-                    | Workload::Queue { .. }
-            )
+        let supports = |workload: Workload| {
+            !workload.has_large_log()
+                && !matches!(
+                    workload,
+                    Workload::Pipelined
+                        | Workload::OpenLoop { .. }
+                        | Workload::ColdStreamRead
+                        | Workload::Queue { .. }
+                )
         };
-        Self { name, can_reopen: true, warm_up_bytes: 8 << 20, supports, open }
+        Self { name, can_reopen: true, recycles: false, supports, open, open_queue: None }
+    }
+
+    pub(crate) fn can_run(&self, workload: Workload) -> bool {
+        match workload {
+            Workload::Ingest { .. } => self.open_queue.is_some(),
+            _ => (self.supports)(workload),
+        }
     }
 }
 

@@ -2,15 +2,19 @@
 //!
 //! A [`Runner`] measures a [`Workload`] on several [engines](engine::Engine) in interleaved rounds, so
 //! that drift in disk speed affects all of them alike. A [`Report`] reduces the resulting [`Sample`]s to
-//! medians and ratios, and renders them as text or SVG.
+//! medians and to ratios with confidence intervals, and renders them as text or SVG.
 
 pub mod baseline;
+mod chart;
 mod dataset;
 pub mod engine;
 pub mod group_commit;
+pub mod ingest;
 pub mod log;
 mod machine;
 mod measurement;
+mod page_cache;
+mod recovery;
 mod render;
 mod report;
 mod runner;
@@ -19,6 +23,7 @@ mod workload;
 
 pub use dataset::Dataset;
 pub use machine::Machine;
+pub use recovery::{CrashFn, RECOVERY_MEBIBYTES};
 pub use report::{Metric, Report, Sample, read_csv, write_csv};
 pub use runner::{Runner, Settings};
-pub use workload::{CrashFn, Workload};
+pub use workload::Workload;

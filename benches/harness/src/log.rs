@@ -10,21 +10,26 @@ use stratalog::{Batch, Durability, Log, Options, ReadMode, Reader, SeqId, Start,
 
 use crate::Workload;
 use crate::engine::{Config, Engine, EngineInfo, Lookup, Producer, Queue, Visitor};
+use crate::ingest::LogQueue;
 
 /// Amount of recent data that [`RECYCLING`] retains when it purges.
 const RETAINED_BYTES: u64 = 64 << 20;
 
 /// A log with default options.
 pub const STRATALOG: EngineInfo = EngineInfo {
-    // A new log starts with small segments, which the warm-up has to fill.
-    warm_up_bytes: 32 << 20,
     supports: |_| true,
+    open_queue: Some(LogQueue::open),
     ..EngineInfo::new("stratalog", |dir, config| Ok(Box::new(LogEngine::open(dir, config, Options::new())?)))
 };
 
+/// The same as [`STRATALOG`]. The ratio between the two shows how much of any other ratio is noise.
+pub const CONTROL: EngineInfo = EngineInfo { name: "stratalog-control", ..STRATALOG };
+
 /// A log that reads with system calls instead of memory maps.
 pub const POSITIONED: EngineInfo = EngineInfo {
-    supports: |workload| matches!(workload, Workload::ColdReplay | Workload::ColdStreamRead),
+    supports: |workload| {
+        matches!(workload, Workload::SequentialRead | Workload::ColdReplay | Workload::ColdStreamRead)
+    },
     ..EngineInfo::new("stratalog-positioned", |dir, config| {
         Ok(Box::new(LogEngine::open(dir, config, Options::new().read_mode(ReadMode::Positioned))?))
     })
@@ -45,13 +50,13 @@ pub const SUBSCRIBED: EngineInfo = EngineInfo {
         let subscriptions = (0..100).map(subscribe).collect::<Result<_, _>>()?;
         Ok(Box::new(LogEngine { subscriptions, ..engine }))
     },
+    open_queue: None,
     ..STRATALOG
 };
 
 /// A log that purges old records and reuses their segment files, as it would behind a consumer.
 pub const RECYCLING: EngineInfo = EngineInfo {
-    // The first recycled file becomes the active segment after about 280 MiB.
-    warm_up_bytes: 5 * RETAINED_BYTES,
+    recycles: true,
     supports: supports_recycling,
     ..EngineInfo::new("stratalog-recycling", |dir, config| {
         let engine = LogEngine::open(dir, config, Options::new().recycle(true))?;

@@ -143,20 +143,41 @@ impl TimedLoop<'_> {
         producers: usize,
         batch_records: usize,
     ) -> Result<Measurement> {
+        let producer = |id| {
+            let mut append = engine.producer(id)?;
+            let mut batch = Vec::with_capacity(batch_records);
+            Ok(move |first: usize| {
+                batch.clear();
+                batch.extend((first..).take(batch_records).map(|index| self.data.record(index)));
+                append(&batch)
+            })
+        };
+        self.produce(producers, batch_records, producer, || engine.finish_appends())
+    }
+
+    /// Measures one thread per producer, and then `finish`.
+    ///
+    /// Each thread passes its ID to `producer`, and gets a function that appends the batch that starts at a given index.
+    pub(crate) fn produce<P: FnMut(usize) -> Result<()>>(
+        &self,
+        producers: usize,
+        batch_records: usize,
+        producer: impl Fn(usize) -> Result<P> + Sync,
+        finish: impl FnOnce() -> Result<()>,
+    ) -> Result<Measurement> {
         // Unlike a barrier, a lock also releases the waiting threads if a later one fails to spawn.
         let start_gate = RwLock::new(());
         let produce = |id: usize| {
-            let mut append = engine.producer(id)?;
-            let mut batch = Vec::with_capacity(batch_records);
-            // A prime stride makes each producer start at a different record.
-            let mut indexes = id * 7_919..id * 7_919;
+            let mut append = producer(id)?;
+            // A prime stride makes each producer start at a different batch.
+            let first = id * 7_919 * batch_records;
+            let mut indexes = first..first;
             drop(start_gate.read());
             let timed_loop = TimedLoop { max_records: self.max_records / producers, ..*self };
             let measurement = timed_loop.run(batch_records, || {
-                batch.clear();
-                batch.extend((indexes.end..).take(batch_records).map(|index| self.data.record(index)));
+                append(indexes.end)?;
                 indexes.end += batch_records;
-                append(&batch)
+                Ok(())
             })?;
             anyhow::Ok((measurement, indexes))
         };
@@ -169,7 +190,7 @@ impl TimedLoop<'_> {
             let mut total = Measurement::start()?;
             drop(guard);
             let results: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
-            engine.finish_appends()?;
+            finish()?;
             total = total.finish();
             for result in results {
                 let (measurement, indexes) = result.map_err(|_| anyhow!("a producer panicked"))??;
@@ -272,6 +293,15 @@ impl TimedLoop<'_> {
             })?;
             ensure!(len == expected, "expected a record of {expected} bytes, found {len}");
             Ok(())
+        })
+    }
+
+    /// Measures `open` and the append of the dataset's first record.
+    pub(crate) fn recover(&self, open: &dyn Fn() -> Result<Box<dyn Engine>>) -> Result<Measurement> {
+        self.open(&|| {
+            let engine = open()?;
+            engine.producer(0)?(&[self.data.record(0)])?;
+            Ok(engine)
         })
     }
 

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::log::STRATALOG;
-use crate::{Machine, render};
+use crate::{Machine, chart, render};
+
+/// The largest probability that a confidence interval misses the true median.
+const SIGNIFICANCE: f64 = 0.05;
 
 /// A measured quantity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -108,8 +112,16 @@ impl Report {
     ///
     /// # Errors
     /// Fails if the chart cannot be drawn.
-    pub fn to_svg(&self) -> Result<String> {
-        render::chart(self)
+    pub fn throughput_svg(&self) -> Result<String> {
+        chart::throughput(self)
+    }
+
+    /// Renders the time of recovery by the size of the log as an SVG document, if several sizes were measured.
+    ///
+    /// # Errors
+    /// Fails if the chart cannot be drawn.
+    pub fn recovery_svg(&self) -> Result<Option<String>> {
+        chart::recovery(self)
     }
 }
 
@@ -148,7 +160,7 @@ pub(crate) struct EngineStats {
     pub(crate) name: String,
     pub(crate) metrics: BTreeMap<Metric, Summary>,
     /// Stratalog's rate divided by this engine's rate in the same round.
-    pub(crate) ratio: Option<Summary>,
+    pub(crate) ratio: Option<Ratio>,
 }
 
 impl EngineStats {
@@ -163,7 +175,7 @@ impl EngineStats {
             .iter()
             .filter(|sample| sample.metric == Metric::Rate && name != STRATALOG.name)
             .filter_map(|sample| Some(log_rates.get(&sample.round)? / sample.value));
-        Self { name: name.to_owned(), metrics, ratio: Summary::new(ratios.collect()) }
+        Self { name: name.to_owned(), metrics, ratio: Ratio::new(ratios.collect()) }
     }
 
     pub(crate) fn median(&self, metric: Metric) -> Option<f64> {
@@ -185,6 +197,45 @@ impl Summary {
         let min = *values.first()?;
         let max = *values.last()?;
         Some(Self { min, median: values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]), max })
+    }
+}
+
+/// The median of the ratios of all rounds, and its 95% confidence interval.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Ratio {
+    pub(crate) median: f64,
+    /// Fewer than six rounds give no interval.
+    pub(crate) interval: Option<RangeInclusive<f64>>,
+}
+
+impl Ratio {
+    /// The interval is that of the sign test, which assumes nothing about the distribution. A stall of the disk
+    /// therefore counts as one bad round, however long it is.
+    fn new(mut ratios: Vec<f64>) -> Option<Self> {
+        ratios.sort_by(f64::total_cmp);
+        let rounds = ratios.len();
+        let mut interval = None;
+        // Each round falls below the true median with a probability of a half.
+        let mut exactly = 0.5_f64.powi(rounds as i32);
+        let mut at_most = 0.0;
+        for below in 0..rounds / 2 {
+            at_most += exactly;
+            if 2.0 * at_most > SIGNIFICANCE {
+                break;
+            }
+            interval = Some(ratios[below]..=ratios[rounds - 1 - below]);
+            exactly *= (rounds - below) as f64 / (below + 1) as f64;
+        }
+        Some(Self { median: Summary::new(ratios)?.median, interval })
+    }
+
+    /// Returns the result for stratalog, or `None` without an interval.
+    pub(crate) fn verdict(&self) -> Option<&'static str> {
+        Some(match self.interval.as_ref()? {
+            interval if interval.contains(&1.0) => "tie",
+            _ if self.median > 1.0 => "win",
+            _ => "loss",
+        })
     }
 }
 
@@ -234,7 +285,29 @@ mod tests {
             ("other", Metric::Rate, &[1.0, 8.0, 4.0]),
         ]);
         let report = Report::new(None, &samples);
-        assert_eq!(report.workloads[0].engines[1].ratio, Some(Summary { min: 0.5, median: 2.0, max: 3.0 }));
+        assert_eq!(report.workloads[0].engines[1].ratio, Some(Ratio { median: 2.0, interval: None }));
+    }
+
+    /// The expected ranks are those in tables of the sign test.
+    #[test]
+    fn interval_narrows_with_more_rounds() {
+        let interval =
+            |rounds: u32| Ratio::new((1..=rounds).rev().map(f64::from).collect()).unwrap().interval;
+        assert_eq!(interval(5), None);
+        assert_eq!(interval(6), Some(1.0..=6.0));
+        assert_eq!(interval(8), Some(1.0..=8.0));
+        assert_eq!(interval(9), Some(2.0..=8.0));
+        assert_eq!(interval(15), Some(4.0..=12.0));
+        assert_eq!(interval(100), Some(40.0..=61.0));
+    }
+
+    #[test]
+    fn interval_that_includes_one_is_a_tie() {
+        let verdict = |ratios: &[f64]| Ratio::new(ratios.to_vec()).unwrap().verdict();
+        assert_eq!(verdict(&[0.99, 2.0, 2.0, 2.0, 2.0, 2.0]), Some("tie"));
+        assert_eq!(verdict(&[1.01, 2.0, 2.0, 2.0, 2.0, 2.0]), Some("win"));
+        assert_eq!(verdict(&[0.99; 6]), Some("loss"));
+        assert_eq!(verdict(&[2.0; 5]), None);
     }
 
     #[test]

@@ -1,26 +1,34 @@
 //! Prepares each engine for a workload and measures the engines in interleaved rounds.
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::cell::RefCell;
 use std::iter::once;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
 use crate::engine::{Config, Engine, EngineInfo};
+use crate::ingest::Pipeline;
 use crate::log::STRATALOG;
 use crate::measurement::{Measurement, TimedLoop};
+use crate::page_cache::evict;
+use crate::recovery::{self, Cache, CrashedLog};
 use crate::workload::{BATCH_RECORDS, STREAMS};
 use crate::{Dataset, Sample, Workload};
 
 /// Engines may adapt to the size of recent syncs, so the warm-up avoids needlessly large batches.
-const WARM_UP_BATCH_BYTES: usize = 64 << 10;
+const WARM_UP_BATCH_BYTES: u64 = 64 << 10;
+/// Every engine appends this much before a measurement. A new stratalog starts with small segments, which this fills.
+const WARM_UP_BYTES: u64 = 32 << 20;
+/// The warm-up of the engines that recycle their files. The last to reach its first recycled file needs about 280 MiB.
+const RECYCLING_WARM_UP_BYTES: u64 = 320 << 20;
 /// Approximate per-record overhead of an engine. Smaller records count as this size, to bound disk use.
 const MIN_RECORD_BYTES: usize = 128;
-/// A bulk load should end at the size limit, so its time limit is this many times that of other measurements.
-const BULK_LOAD_TIME_FACTOR: u32 = 6;
+/// A measurement of durable batches should end at its size limit, so that it spans several segments. Its time limit is
+/// this many times that of the others.
+const BATCHES_TIME_FACTOR: u32 = 6;
 
 /// Controls the length and size of a run.
 #[derive(Debug, Clone, Copy)]
@@ -31,10 +39,10 @@ pub struct Settings {
     pub measurement_time: Duration,
     /// Time limit for the warm-up before a measurement.
     pub warm_up_time: Duration,
-    /// Limit on the payload bytes appended by one measurement or warm-up. A cold replay and a buffered recovery
-    /// start from this much data, and a cold read of one stream from half of it.
+    /// Limit on the payload bytes appended by one measurement or warm-up, and the size of a cold replay. Durable batches
+    /// and a cold read of one stream use half as much.
     pub append_bytes: u64,
-    /// Payload bytes stored for the other read, open and recovery workloads.
+    /// Payload bytes stored for the cached reads, for opening and for a buffered recovery.
     pub read_bytes: u64,
     /// Whether to sync the whole file system before each measurement, so that no engine pays for
     /// another's writeback. This can disturb other applications.
@@ -52,7 +60,14 @@ pub struct Runner<'a> {
 }
 
 /// Takes one measurement, given the round number.
-type Benchmark<'a> = Box<dyn FnMut(usize) -> Result<Measurement> + 'a>;
+type Measure<'a> = Box<dyn FnMut(usize) -> Result<Measurement> + 'a>;
+
+/// An engine that is prepared for a workload.
+struct Benchmark<'a> {
+    workload: String,
+    engine: &'static str,
+    measure: Measure<'a>,
+}
 
 impl Runner<'_> {
     /// Measures `workload` on the `engines` that support it.
@@ -64,31 +79,30 @@ impl Runner<'_> {
         let period = self.period(workload).with_context(|| context(STRATALOG.name))?;
         let timed_loop = TimedLoop { period, ..self.timed_loop(workload) };
         let mut benchmarks = Vec::new();
-        for info in engines.iter().filter(|info| (info.supports)(workload)) {
-            let benchmark = self.prepare(workload, info, timed_loop).with_context(|| context(info.name))?;
-            benchmarks.push((info.name, benchmark));
+        for info in engines.iter().filter(|info| info.can_run(workload)) {
+            benchmarks.extend(self.prepare(workload, info, timed_loop).with_context(|| context(info.name))?);
         }
-        if benchmarks.is_empty() {
-            return Ok(Vec::new());
-        }
+        let mut order: Vec<_> = (0..benchmarks.len()).collect();
+        let mut rng = fastrand::Rng::with_seed(1);
         let mut samples = Vec::new();
         for round in 0..self.settings.rounds {
-            for (name, benchmark) in &mut benchmarks {
+            for &index in &order {
+                let Benchmark { workload, engine, measure } = &mut benchmarks[index];
                 if self.settings.sync_file_system {
                     rustix::fs::sync();
                 }
-                let measurement = benchmark(round).with_context(|| context(name))?;
+                let measurement = measure(round).with_context(|| context(engine))?;
                 samples.extend(measurement.metrics().into_iter().map(|(metric, value)| Sample {
-                    workload: workload.to_string(),
+                    workload: workload.clone(),
                     record_bytes: self.data.record_bytes,
-                    engine: (*name).to_owned(),
+                    engine: (*engine).to_owned(),
                     round,
                     metric,
                     value,
                 }));
             }
-            // Rotate the order so that no engine always runs first.
-            benchmarks.rotate_left(1);
+            // In a fixed or rotating order, an engine would always inherit the disk from the same one.
+            rng.shuffle(&mut order);
         }
         Ok(samples)
     }
@@ -107,11 +121,20 @@ impl Runner<'_> {
         workload: Workload,
         info: &'a EngineInfo,
         timed_loop: TimedLoop<'a>,
-    ) -> Result<Benchmark<'a>> {
+    ) -> Result<Vec<Benchmark<'a>>> {
         let config = self.fill_config(workload);
         let records = config.capacity_bytes as usize / config.record_bytes;
         let open = move |dir: &TempDir| (info.open)(dir.path(), config);
-        Ok(match workload {
+        let measure: Measure<'a> = match workload {
+            Workload::Ingest { records, producers, batch_records } => Box::new(move |_| {
+                let dir = self.create_dir(info)?;
+                let open_queue = info.open_queue.context("this engine is not a queue")?;
+                let pipeline = Pipeline::open(open_queue, dir.path(), records)?;
+                pipeline.measure(self.warm_up(info), 1, self.records_in(WARM_UP_BATCH_BYTES))?;
+                self.settle();
+                let measurement = pipeline.measure(timed_loop, producers, batch_records)?;
+                pipeline.close().map(|()| measurement)
+            }),
             Workload::SequentialRead => {
                 let mut fixture = self.populate(workload, info)?;
                 if info.can_reopen {
@@ -149,17 +172,46 @@ impl Runner<'_> {
                 let dir = self.populate(workload, info)?.close()?;
                 Box::new(move |_| timed_loop.open(&|| open(&dir)))
             }
-            Workload::Recovery(crash) | Workload::BufferedRecovery(crash) => Box::new(move |_| {
+            Workload::Recovery { mebibytes, crash } => {
+                let log = CrashedLog::new(info, &self.data, crash, config, self.create_dir(info)?);
+                let log = Rc::new(RefCell::new(log));
+                let benchmark = |cache| {
+                    let log = Rc::clone(&log);
+                    let measure = move |round| log.borrow_mut().measure(timed_loop, round, cache);
+                    let workload = recovery::name(mebibytes, cache);
+                    Benchmark { workload, engine: info.name, measure: Box::new(measure) }
+                };
+                return Ok(vec![benchmark(Cache::Warm), benchmark(Cache::Cold)]);
+            }
+            Workload::BufferedRecovery(crash) => Box::new(move |_| {
                 // Recovery modifies the files, so every round needs a new crash.
                 let dir = self.create_dir(info)?;
                 crash(info, dir.path(), config)?;
-                let measurement = timed_loop.open(&|| open(&dir))?;
+                let measurement = timed_loop.recover(&|| open(&dir))?;
                 let mut engine = open(&dir)?;
-                self.data.verify(&mut *engine, once(0..records))?;
+                self.data.verify(&mut *engine, [0..records, 0..1])?;
                 engine.close().map(|()| measurement)
             }),
             _ => Box::new(move |round| self.measure_appends(workload, info, timed_loop, round == 0)),
-        })
+        };
+        Ok(vec![Benchmark { workload: workload.to_string(), engine: info.name, measure }])
+    }
+
+    /// Returns the loop that precedes a measurement of appends.
+    fn warm_up(&self, info: &EngineInfo) -> TimedLoop<'_> {
+        let bytes = if info.recycles { RECYCLING_WARM_UP_BYTES } else { WARM_UP_BYTES };
+        TimedLoop {
+            data: &self.data,
+            duration: self.settings.warm_up_time,
+            max_records: self.records_in(bytes.min(self.settings.append_bytes)),
+            sampling_interval: 1,
+            period: None,
+        }
+    }
+
+    /// Lets the background work that a warm-up has caused finish.
+    fn settle(&self) {
+        std::thread::sleep(self.settings.measurement_time.min(Duration::from_secs(1)) / 3);
     }
 
     /// Measures appends to a new, warmed-up engine, and optionally verifies the stored records.
@@ -170,22 +222,13 @@ impl Runner<'_> {
         timed_loop: TimedLoop<'_>,
         verify: bool,
     ) -> Result<Measurement> {
-        let Settings { append_bytes, warm_up_time, measurement_time, .. } = self.settings;
         let durable = workload.is_durable();
         let producers = workload.producers();
         let batch = workload.batch_records();
         let record_bytes = self.data.record_bytes;
         let in_flight = workload.batches_in_flight();
-        let timed_loop = TimedLoop { max_records: self.records_in(append_bytes), ..timed_loop };
-        let warm_up = TimedLoop {
-            duration: warm_up_time,
-            max_records: self.records_in(info.warm_up_bytes.min(append_bytes)),
-            sampling_interval: 1,
-            period: None,
-            ..timed_loop
-        };
-        let warm_up_batch =
-            (batch * in_flight).min(BATCH_RECORDS).max(self.records_in(WARM_UP_BATCH_BYTES as u64));
+        let warm_up = self.warm_up(info);
+        let warm_up_batch = (batch * in_flight).min(BATCH_RECORDS).max(self.records_in(WARM_UP_BATCH_BYTES));
         // Each loop checks its limit only after appending.
         let overshoot = warm_up_batch + producers * batch * in_flight * timed_loop.sampling_interval;
         let capacity_bytes =
@@ -195,8 +238,7 @@ impl Runner<'_> {
         let dir = self.create_dir(info)?;
         let engine = (info.open)(dir.path(), config)?;
         let mut appended = warm_up.append(&*engine, 1, warm_up_batch)?.appended;
-        // Let background work caused by the warm-up finish.
-        std::thread::sleep(measurement_time.min(Duration::from_secs(1)) / 3);
+        self.settle();
 
         let mut measurement = match engine.as_log() {
             Some(log) if in_flight > 1 => timed_loop.append_pipelined(log, batch, in_flight)?,
@@ -232,12 +274,13 @@ impl Runner<'_> {
     /// Returns the parameters of an engine that is filled to its capacity before `workload` is measured.
     fn fill_config(&self, workload: Workload) -> Config {
         let bytes = match workload {
-            Workload::ColdReplay | Workload::BufferedRecovery(_) => self.settings.append_bytes,
+            Workload::Recovery { mebibytes, .. } => mebibytes << 20,
+            Workload::ColdReplay => self.settings.append_bytes,
             Workload::ColdStreamRead => self.settings.append_bytes / 2,
             _ => self.settings.read_bytes,
         };
         Config {
-            durable: matches!(workload, Workload::Recovery(_)),
+            durable: matches!(workload, Workload::Recovery { .. }),
             record_bytes: self.data.record_bytes,
             producers: 1,
             capacity_bytes: (self.records_in(bytes) * self.data.record_bytes) as u64,
@@ -250,22 +293,26 @@ impl Runner<'_> {
     }
 
     fn timed_loop(&self, workload: Workload) -> TimedLoop<'_> {
+        let Settings { measurement_time, append_bytes, .. } = self.settings;
         let duration = match workload {
             // Only the first operation finds the engine cold or crashed.
             Workload::ColdReplay
             | Workload::ColdStreamRead
-            | Workload::Recovery(_)
+            | Workload::Recovery { .. }
             | Workload::BufferedRecovery(_) => Duration::ZERO,
-            Workload::BulkLoad => BULK_LOAD_TIME_FACTOR * self.settings.measurement_time,
-            _ => self.settings.measurement_time,
+            Workload::BulkLoad | Workload::DurableBatches | Workload::Ingest { batch_records: 2.., .. } => {
+                BATCHES_TIME_FACTOR * measurement_time
+            }
+            _ => measurement_time,
         };
-        TimedLoop {
-            data: &self.data,
-            duration,
-            max_records: usize::MAX,
-            sampling_interval: workload.sampling_interval(),
-            period: None,
-        }
+        let max_records = match workload {
+            Workload::DurableBatches | Workload::Ingest { .. } => self.records_in(append_bytes / 2),
+            Workload::Queue { .. } => usize::MAX,
+            _ if workload.is_append() => self.records_in(append_bytes),
+            _ => usize::MAX,
+        };
+        let sampling_interval = workload.sampling_interval();
+        TimedLoop { data: &self.data, duration, max_records, sampling_interval, period: None }
     }
 
     fn create_dir(&self, info: &EngineInfo) -> Result<TempDir> {
@@ -290,26 +337,10 @@ impl Fixture {
     }
 }
 
-/// Removes the files under `path` from the page cache, except for pages that are mapped.
-fn evict(path: &Path) -> Result<()> {
-    if path.is_dir() {
-        return fs::read_dir(path)?.try_for_each(|entry| evict(&entry?.path()));
-    }
-    let file = match File::open(path) {
-        // The engine is open, and may remove files in the background.
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        file => file?,
-    };
-    // Dirty pages cannot be evicted.
-    file.sync_data()?;
-    cfg_select! {
-        target_os = "linux" => Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?),
-        _ => anyhow::bail!("cold reads can only be measured on Linux"),
-    }
-}
-
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use stratalog::ingest::OperationRecord;
+
     use super::*;
     use crate::{Metric, baseline, log};
 
@@ -326,6 +357,12 @@ mod tests {
             sync_file_system: false,
         };
         let runner = Runner { dir: dir.path(), data: Dataset::new(300), settings };
+        let record = |id: usize| OperationRecord::add(id.to_string()).embedding([0.5; 8]);
+        let records = (0..250).map(record).collect::<Vec<_>>().leak();
+        let crash = |info: &EngineInfo, dir: &Path, config: Config| {
+            let records = config.capacity_bytes as usize / config.record_bytes;
+            Dataset::new(config.record_bytes).fill(&*(info.open)(dir, config)?, records)
+        };
         let engines =
             [STRATALOG, log::POSITIONED, log::SUBSCRIBED, baseline::PLAIN_FILE, baseline::OVERWRITE];
         for (workload, expected) in [
@@ -334,6 +371,8 @@ mod tests {
             (Workload::ColdStreamRead, &["stratalog", "stratalog-positioned"]),
             (Workload::DurableBatches, &["stratalog", "stratalog-subscribed", "baseline"]),
             (Workload::Queue { batch_records: 100, purge_interval: 8 }, &["stratalog"]),
+            (Workload::Ingest { records, producers: 3, batch_records: 100 }, &["stratalog"]),
+            (Workload::Recovery { mebibytes: 1, crash }, &["stratalog", "stratalog"]),
         ] {
             let samples = runner.run(workload, &engines).unwrap();
             let rates = samples.iter().filter(|sample| sample.round == 0 && sample.metric == Metric::Rate);

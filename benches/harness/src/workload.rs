@@ -1,28 +1,35 @@
 //! Workload definitions.
 
 use std::fmt;
-use std::path::Path;
 
-use anyhow::Result;
+use stratalog::ingest::OperationRecord;
 
-use crate::engine::{Config, EngineInfo};
+use crate::recovery::{self, Cache};
+use crate::{CrashFn, RECOVERY_MEBIBYTES};
 
 pub(crate) const BATCH_RECORDS: usize = 100;
 /// Number of streams in [`Workload::ColdStreamRead`].
 pub(crate) const STREAMS: usize = 400;
 
-/// [Fills](crate::Dataset::fill) an engine to its capacity in a child process, then kills the child.
-pub type CrashFn = fn(&EngineInfo, &Path, Config) -> Result<()>;
-
 /// An access pattern to measure. `Display` gives the name used in reports.
 #[derive(Debug, Clone, Copy)]
 pub enum Workload {
+    /// Producers submit durable batches to one collection, whose consumer decodes the records, saves its cursor and
+    /// purges. A measurement lasts until the consumer has finished.
+    Ingest {
+        /// The records to submit, over and over.
+        records: &'static [OperationRecord],
+        /// Number of concurrent threads.
+        producers: usize,
+        /// Number of records per batch.
+        batch_records: usize,
+    },
     /// Each producer appends one record at a time and waits for it to be synced.
     Durable {
         /// Number of concurrent threads.
         producers: usize,
     },
-    /// One producer appends batches of 100 records and waits for each to be synced.
+    /// One producer appends batches of 100 records and waits for each to be synced. A measurement spans several segments.
     DurableBatches,
     /// One producer appends durable batches of 100 records on a fixed schedule. Latency is measured from the
     /// scheduled time, so it includes any delay caused by earlier batches.
@@ -57,9 +64,15 @@ pub enum Workload {
     ColdStreamRead,
     /// Opens the engine after a clean shutdown.
     Open,
-    /// Opens the engine after the given function has filled it with durable appends and crashed it.
-    Recovery(CrashFn),
-    /// Opens the engine after the given function has made the maximum amount of buffered appends and crashed it.
+    /// Opens the engine and makes one durable append, after it crashed at a random point between its checkpoints. This is
+    /// measured both with its files in the page cache and without.
+    Recovery {
+        /// The least size of the stored records.
+        mebibytes: u64,
+        /// Crashes the engine.
+        crash: CrashFn,
+    },
+    /// Opens the engine and makes one append, after the given function has filled it with buffered appends and crashed it.
     BufferedRecovery(CrashFn),
 }
 
@@ -79,6 +92,11 @@ impl Workload {
     /// Returns whether this workload measures unsynced appends.
     pub fn is_buffered(self) -> bool {
         matches!(self, Self::Buffered | Self::BufferedBatches | Self::Queue { .. })
+    }
+
+    /// Returns whether this workload recovers a log that takes too long for an engine that reads all of it.
+    pub fn has_large_log(self) -> bool {
+        matches!(self, Self::Recovery { mebibytes, .. } if mebibytes > RECOVERY_MEBIBYTES[0])
     }
 
     pub(crate) fn is_append(self) -> bool {
@@ -121,6 +139,9 @@ impl Workload {
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::Ingest { producers, batch_records, .. } => {
+                return write!(f, "ingest-{producers}-by-{batch_records}");
+            }
             Self::Durable { producers: 1 } => "durable-1-producer",
             Self::Durable { producers } => return write!(f, "durable-{producers}-producers"),
             Self::DurableBatches => "durable-batches",
@@ -137,7 +158,7 @@ impl fmt::Display for Workload {
             Self::ColdReplay => "cold-replay",
             Self::ColdStreamRead => "cold-stream-read",
             Self::Open => "open",
-            Self::Recovery(_) => "recovery",
+            Self::Recovery { mebibytes, .. } => return f.write_str(&recovery::name(*mebibytes, Cache::Warm)),
             Self::BufferedRecovery(_) => "recovery-buffered",
         })
     }

@@ -11,6 +11,7 @@ mod redb;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 mod sqlite;
+mod sqlite_queue;
 mod wal_db;
 
 use anyhow::{Context, Result};
@@ -20,6 +21,7 @@ use stratalog_bench::{Workload, baseline, log};
 /// All engines in report order.
 pub(crate) const ALL: &[EngineInfo] = &[
     log::STRATALOG,
+    log::CONTROL,
     okaywal::INFO,
     raft_engine::INFO,
     open_wal::INFO,
@@ -48,5 +50,6 @@ pub(crate) fn find(name: &str) -> Result<EngineInfo> {
 /// Returns whether an engine whose appends always wait for a sync, and which has no streams, can run `workload`.
 fn allows_blocking_sync(workload: Workload) -> bool {
     !workload.is_buffered()
+        && !workload.has_large_log()
         && !matches!(workload, Workload::Pipelined | Workload::ColdStreamRead | Workload::BufferedRecovery(_))
 }

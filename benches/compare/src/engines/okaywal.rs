@@ -22,8 +22,7 @@ pub(super) const INFO: EngineInfo = EngineInfo {
 
 /// Discards the log every 60 MiB and recycles its 64 MiB files, which is how okaywal is meant to be used.
 pub(super) const RECYCLING: EngineInfo = EngineInfo {
-    // Enough to cycle through the files, so that the measurement runs on recycled ones.
-    warm_up_bytes: 160 << 20,
+    recycles: true,
     supports: supports_recycling,
     ..EngineInfo::new("okaywal-recycling", |dir, config| open(dir, config, true))
 };

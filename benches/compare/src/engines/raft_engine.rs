@@ -17,6 +17,7 @@ pub(super) const INFO: EngineInfo = EngineInfo {
 
 /// Overwrites files that were filled before the measurement, as it would after a purge.
 pub(super) const RECYCLING: EngineInfo = EngineInfo {
+    recycles: true,
     supports: supports_recycling,
     ..EngineInfo::new("raft-engine-recycling", |dir, config| open(dir, config, true))
 };

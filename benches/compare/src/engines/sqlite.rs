@@ -7,18 +7,32 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
 
-pub(super) const INFO: EngineInfo = EngineInfo::new("sqlite", open);
+use super::sqlite_queue::SqliteQueue;
+
+const DEFAULTS: EngineInfo = EngineInfo::new("sqlite", open);
+
+pub(super) const INFO: EngineInfo = EngineInfo {
+    supports: |workload| workload.has_large_log() || (DEFAULTS.supports)(workload),
+    open_queue: Some(SqliteQueue::open),
+    ..DEFAULTS
+};
 
 struct Sqlite(Mutex<Connection>);
 
-fn open(dir: &Path, config: Config) -> Result<Box<dyn Engine>> {
+/// Opens the database in `dir`. If it is `durable`, every commit is synced.
+pub(super) fn connect(dir: &Path, durable: bool) -> Result<Connection> {
     let connection = Connection::open(dir.join("log.db"))?;
     connection.pragma_update(None, "journal_mode", "WAL")?;
-    connection.pragma_update(None, "synchronous", if config.durable { "FULL" } else { "NORMAL" })?;
+    connection.pragma_update(None, "synchronous", if durable { "FULL" } else { "NORMAL" })?;
     // Both limits are 64 MiB. The first is in pages, and a negative cache size is in KiB.
     connection.pragma_update(None, "wal_autocheckpoint", 16_384)?;
     connection.pragma_update(None, "cache_size", -65_536)?;
     connection.pragma_update(None, "mmap_size", 8_i64 << 30)?;
+    Ok(connection)
+}
+
+fn open(dir: &Path, config: Config) -> Result<Box<dyn Engine>> {
+    let connection = connect(dir, config.durable)?;
     connection
         .execute("CREATE TABLE IF NOT EXISTS log (seq INTEGER PRIMARY KEY, payload BLOB NOT NULL)", [])?;
     Ok(Box::new(Sqlite(Mutex::new(connection))))

@@ -42,7 +42,7 @@ pub(crate) fn engine<C: Client>(name: &'static str, clients: Clients) -> EngineI
         Clients::Shared => |dir, _| open::<C>(dir, 1),
         Clients::PerProducer => |dir, config| open::<C>(dir, config.producers),
     };
-    EngineInfo { can_reopen: C::IS_DURABLE, warm_up_bytes: 32 << 20, ..EngineInfo::new(name, open) }
+    EngineInfo { can_reopen: C::IS_DURABLE, ..EngineInfo::new(name, open) }
 }
 
 fn open<C: Client>(dir: &Path, clients: usize) -> Result<Box<dyn Engine>> {

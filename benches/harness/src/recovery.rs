@@ -1,0 +1,111 @@
+//! Crashes a log repeatedly, for [`Workload::Recovery`](crate::Workload::Recovery).
+
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::Result;
+use tempfile::TempDir;
+
+use crate::Dataset;
+use crate::engine::{Config, Engine, EngineInfo};
+use crate::measurement::{Measurement, TimedLoop};
+use crate::page_cache::evict;
+
+/// The sizes of the logs in the chart of recovery times.
+pub const RECOVERY_MEBIBYTES: [u64; 3] = [128, 1024, 4096];
+
+/// The most that a process appends before it crashes. It is a multiple of each engine's checkpoint interval.
+const MAX_SESSION_BYTES: u64 = 64 << 20;
+
+/// [Fills](Dataset::fill) an engine with [`Config::capacity_bytes`] more in a child process, then kills the child.
+pub type CrashFn = fn(&EngineInfo, &Path, Config) -> Result<()>;
+
+/// The state of the page cache when an engine is opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cache {
+    /// The files are cached, as after a crash of the process.
+    Warm,
+    /// The files are not cached, as after a reboot.
+    Cold,
+}
+
+/// Returns the name under which a recovery is reported.
+pub(crate) fn name(mebibytes: u64, cache: Cache) -> String {
+    let suffix = if cache == Cache::Cold { "-cold" } else { "" };
+    format!("recovery-{mebibytes}-mib{suffix}")
+}
+
+/// A log of about a given size.
+///
+/// Filling a large log takes far longer than recovering it, so it is reused until it has grown by a quarter.
+pub(crate) struct CrashedLog<'a> {
+    info: &'a EngineInfo,
+    data: &'a Dataset,
+    crash: CrashFn,
+    /// The capacity is the intended size.
+    config: Config,
+    dir: TempDir,
+    /// The dataset indexes that the log has.
+    appended: Vec<Range<usize>>,
+}
+
+impl<'a> CrashedLog<'a> {
+    pub(crate) fn new(
+        info: &'a EngineInfo,
+        data: &'a Dataset,
+        crash: CrashFn,
+        config: Config,
+        dir: TempDir,
+    ) -> Self {
+        Self { info, data, crash, config, dir, appended: Vec::new() }
+    }
+
+    /// Crashes the log, and measures its recovery. The first round also verifies its records.
+    pub(crate) fn measure(
+        &mut self,
+        timed_loop: TimedLoop<'_>,
+        round: usize,
+        cache: Cache,
+    ) -> Result<Measurement> {
+        self.append_and_crash(round as u64)?;
+        if cache == Cache::Cold {
+            evict(self.dir.path())?;
+        }
+        let measurement = timed_loop.recover(&|| self.open())?;
+        self.appended.push(0..1);
+        if round == 0 && cache == Cache::Warm {
+            let mut engine = self.open()?;
+            self.data.verify(&mut *engine, self.appended.iter().cloned())?;
+            engine.close()?;
+        }
+        Ok(measurement)
+    }
+
+    fn open(&self) -> Result<Box<dyn Engine>> {
+        (self.info.open)(self.dir.path(), self.config)
+    }
+
+    /// The `seed` chooses how much is appended, so that all engines get the same amount in a round.
+    fn append_and_crash(&mut self, seed: u64) -> Result<()> {
+        let Config { capacity_bytes, record_bytes, .. } = self.config;
+        let records = capacity_bytes as usize / record_bytes;
+        let stored: usize = self.appended.iter().map(Range::len).sum();
+        if !(records..=records + records / 4).contains(&stored) {
+            self.refill(records)?;
+        }
+        let session_bytes = fastrand::Rng::with_seed(seed).u64(..MAX_SESSION_BYTES.min(capacity_bytes / 2));
+        (self.crash)(self.info, self.dir.path(), Config { capacity_bytes: session_bytes, ..self.config })?;
+        self.appended.push(0..session_bytes as usize / record_bytes);
+        Ok(())
+    }
+
+    fn refill(&mut self, records: usize) -> Result<()> {
+        std::fs::remove_dir_all(&self.dir)?;
+        std::fs::create_dir(&self.dir)?;
+        let engine = self.open()?;
+        self.data.fill(&*engine, records)?;
+        self.appended.clear();
+        self.appended.push(0..records);
+        engine.close()
+    }
+}
