@@ -76,6 +76,8 @@ fn check_block(work_dir: &Path, log: &Path, name: &OsStr, position: u64, block: 
     // A reader cannot tell a bad block from an outage, so it stops there with an I/O error.
     let agrees = |(actual, expected): (&Outcome, &Outcome)| match (*actual, *expected) {
         (("cat", Some(1), read), (_, _, readable)) => read <= readable,
+        // A writer would give the log a new ID if it took an outage for corruption of this file.
+        (("recover", status, _), _) if name == "ORIGIN" => status == Some(1),
         _ => actual == expected,
     };
     ensure!(
