@@ -47,13 +47,6 @@ impl From<SeqId> for Start {
     }
 }
 
-/// Converts `None` to [`Start::Now`].
-impl From<Option<SeqId>> for Start {
-    fn from(seq_id: Option<SeqId>) -> Self {
-        seq_id.map_or(Start::Now, Start::After)
-    }
-}
-
 /// Selects the thread that runs a subscription's callback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -191,8 +184,8 @@ impl SubscribeOptions {
     /// Sets the number of delivery attempts per batch before the subscription stops.
     ///
     /// The value must be at least 1. The default, `None`, retries for as long as it takes, so that the
-    /// subscription outlasts an outage of whatever the callback writes to. A failed read of the log does not
-    /// count as an attempt.
+    /// subscription outlasts an outage of whatever the callback writes to. A failed update of the cursor
+    /// counts as an attempt, but a failure to read the batch does not.
     #[must_use]
     pub fn max_attempts(mut self, attempts: impl Into<Option<u32>>) -> Self {
         self.retry.max_attempts = attempts.into();

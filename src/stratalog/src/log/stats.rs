@@ -179,10 +179,10 @@ pub struct SegmentStats {
     pub file_bytes: u64,
     /// The number of bytes up to the end of the last committed frame. The rest of the file is preallocated.
     pub used_bytes: u64,
-    /// The size in bytes of the batches that contain an unpurged record, and of the control records after
-    /// them. Corrupt bytes count as live.
+    /// The size in bytes of the batches that contain an unpurged record, without their purged records, and of
+    /// the control records after them. Corrupt bytes count as live.
     pub live_bytes: u64,
-    /// The size in bytes of all other frames.
+    /// The size in bytes of the purged records and of all other frames.
     pub dead_bytes: u64,
     /// Whether the segment contains purged records that compaction would remove.
     pub any_purged: bool,

@@ -119,11 +119,11 @@ pub(crate) struct LiveBatch {
 /// The amount of live and dead data in a segment.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentUsage {
-    /// Bytes of frames with at least one live record.
+    /// Bytes of the frames with at least one live record, without the dead records that they start with.
     pub(crate) live_bytes: u64,
     /// The file positions of those frames, in ascending order.
     pub(crate) live_extents: Vec<Range<u64>>,
-    /// Bytes of all other frames.
+    /// Bytes of those dead records, and of all other frames.
     pub(crate) dead_bytes: u64,
     pub(crate) live_streams: u64,
     /// The first stream with live records in the segment, or its fork if only the fork still needs them.

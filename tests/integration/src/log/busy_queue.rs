@@ -55,6 +55,39 @@ fn close_reclaims_all_that_the_session_has_purged() {
     assert_eq!(read_all(&open(&options(), &storage)).len(), 112);
 }
 
+/// The large record comes first or last, so that the number of purged records says nothing about their size.
+#[test]
+fn purged_start_of_a_batch_counts_as_garbage() {
+    let large = &vec![7; 2 << 20][..];
+    for (records, is_mostly_purged) in [([large, b"a", b"b"], true), ([b"a", b"b", large], false)] {
+        let log = open(&options(), &MemoryStorage::new());
+        for id in 0..4 {
+            let appended = log.stream(stream(id + 1)).append(records).unwrap();
+            log.stream(stream(id + 1)).purge(appended.first_seq_id).unwrap();
+        }
+        // The first pass waits for more purges.
+        (0..2).for_each(|_| log.run_maintenance().unwrap());
+        assert_eq!(log.size_bytes().unwrap() < 1 << 20, is_mostly_purged, "{:?}", log.stats());
+        assert_eq!(log.stats().compaction.read_bytes > 0, is_mostly_purged);
+        assert_eq!(read_all(&log).len(), 8);
+    }
+}
+
+/// A pass can seal a segment that is mostly unused. If that counted as data, each session would preallocate more.
+#[test]
+fn closed_log_keeps_a_spare_no_larger_than_its_data() {
+    let storage = MemoryStorage::new();
+    let log = open(&options(), &storage);
+    let queue = log.stream(stream(QUEUE));
+    // The last 4 MiB are in a segment of 16 MiB.
+    let appended: Vec<_> = (0..36).map(|n| queue.append(batch(n, 1, 256 << 10)).unwrap()).collect();
+    queue.purge(appended[29].first_seq_id).unwrap();
+    (0..2).for_each(|_| log.run_maintenance().unwrap());
+    log.close().unwrap();
+    assert!(segment_bytes(&storage) > 16 << 20, "the segment must wait for further purges");
+    assert!(file_size(&storage, "spare") < 5 << 20, "the spare has {} bytes", file_size(&storage, "spare"));
+}
+
 #[test]
 fn sessions_that_are_killed_after_their_purge_stay_level() {
     for durability in [Durability::Sync, Durability::Buffered(None)] {

@@ -8,7 +8,7 @@ use super::support::*;
 
 pub(super) fn default_start_delivers_only_new_records(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(None))?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
     let assigned = ingest.submit(1, 5..7)?;
     assert_eq!(seq_ids(&subscriber.take(2)?), assigned);
     Ok(())

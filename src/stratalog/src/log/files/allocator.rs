@@ -215,7 +215,7 @@ fn reopen_spare(storage: &dyn Storage, options: &Options) -> Option<SpareFile> {
     (options.recycles() || !recycled).then_some(SpareFile { file, capacity, recycled })
 }
 
-/// Limits the spare to the total size of the recent segments, so that a small log does not keep a large
+/// Limits the spare to the size of the data in the recent segments, so that a small log does not keep a large
 /// spare.
 ///
 /// Returns `None` if the result would be smaller than an initial segment.
@@ -226,8 +226,9 @@ fn shrink_spare(
     options: &Options,
 ) -> Option<SpareFile> {
     let mut bytes = 0;
-    for size in recent_sizes(storage, segments) {
-        bytes += size;
+    for (size, segment) in recent_sizes(storage, segments).zip(segments.iter().rev()) {
+        // Unused space must not count, because the spare becomes the unused space of the next session.
+        bytes += segment.end().map_or(size, |end| end.position);
         if bytes >= spare.capacity {
             return Some(spare);
         }
