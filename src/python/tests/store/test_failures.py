@@ -31,6 +31,8 @@ def test_calls_that_chroma_cannot_execute_raise(data):
             collection.delete(where={"$or": [{"k": number} for number in range(1000)]})
         with pytest.raises(InternalError, match="Error finding id"):
             collection.query([1], ids=["a", "missing"])
+        with pytest.raises(InternalError, match="Error finding id"):
+            collection.query([1], ids=["a", *map(str, range(40_000))])  # More than one SQL statement can have.
         for extra in ({"one more": 1}, {"one more": [1]}):
             with pytest.raises(ChromaError, match="5461"):
                 collection.add("b", [1], largest | extra, "text")

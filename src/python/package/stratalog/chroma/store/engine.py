@@ -35,6 +35,8 @@ from .state import CollectionState
 from .survivors import Write
 
 DATABASE = "cache"
+IDS_PER_GET = 10_000
+"""Each ID is a parameter of one SQL statement, which can have 32,766."""
 SAMPLES = 8
 SPARE_DESCRIPTORS = 16
 INDEX_CACHE_SIZE = 65536
@@ -264,6 +266,12 @@ class Engine:
     @convert_panics()
     def count(self, id: str) -> int:
         return self.server._count(**self.target(id))
+
+    def read_vectors(self, id: str, record_ids: list[str]) -> None:
+        """Raise unless Chroma can read the vectors of those of the records that exist."""
+        unique = list(set(record_ids))
+        for start in range(0, len(unique), IDS_PER_GET):
+            self.get(id, ids=unique[start : start + IDS_PER_GET], include=["embeddings"])
 
     @convert_panics()
     def search(self, id: str, offset: int) -> None:
