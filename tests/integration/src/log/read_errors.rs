@@ -261,9 +261,9 @@ fn compaction_copies_only_verified_bytes() {
     let original = MemoryStorage::new();
     let options = options().segment_bytes(1 << 20);
     let log = open(&options, &original);
-    log.stream(stream(1)).append(batch(0, 600, 500)).unwrap();
-    log.stream(stream(2)).append(["deleted"]).unwrap();
-    log.stream(stream(2)).delete().unwrap();
+    let appended = log.stream(stream(1)).append(batch(0, 600, 500)).unwrap();
+    // The rest of the batch gets a new header, which would be consistent with a wrong table.
+    log.stream(stream(1)).purge(appended.first_seq_id).unwrap();
     let expected = read_stream(&log, stream(1));
     let name = segment_names(&original).remove(0);
     let frame =
