@@ -92,7 +92,6 @@ impl Args {
             Workload::Ingest { .. } => &[2048],
             _ if !self.record_bytes.is_empty() => &self.record_bytes,
             Workload::DurableBatches => &[256, 2048, 6656],
-            Workload::OpenLoop { .. } => &[256, 2048],
             Workload::Queue { purge_interval: 32.., .. } => &[100],
             _ => &[2048],
         }
@@ -196,12 +195,14 @@ fn run(args: &Args) -> Result<()> {
 fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Result<Vec<Sample>> {
     let settings = args.settings()?;
     // A cold replay and a recovery keep the data of all engines at once, and some store it twice.
-    let required_bytes = workloads.iter().map(|workload| match workload {
-        Workload::Recovery { mebibytes, .. } if workload.has_large_log() => 6 * (mebibytes << 20),
-        _ => 16 * settings.append_bytes,
+    let recovery_bytes = workloads.iter().filter_map(|&workload| {
+        let Workload::Recovery { mebibytes, .. } = workload else { return None };
+        let logs = engines.iter().filter(|engine| engine.can_run(workload)).count() as u64;
+        Some((logs + 2) * (mebibytes << 20))
     });
+    let required_bytes = recovery_bytes.fold(16 * settings.append_bytes, u64::max);
     // Leave 1 GiB for other users of the disk.
-    let required_gib = required_bytes.max().unwrap_or(0).div_ceil(1 << 30) + 1;
+    let required_gib = required_bytes.div_ceil(1 << 30) + 1;
     let stat = rustix::fs::statvfs(&args.dir)?;
     let free_gib = stat.f_bavail.saturating_mul(stat.f_frsize) >> 30;
     ensure!(
@@ -212,7 +213,7 @@ fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Resul
     let dir = tempfile::TempDir::with_prefix_in("stratalog-compare-", &args.dir)?;
 
     if !args.skip_sync_check && workloads.iter().any(|workload| workload.is_durable()) {
-        for engine in engines.iter().filter(|engine| (engine.supports)(Workload::DurableBatches)) {
+        for engine in engines.iter().filter(|engine| engine.can_run(Workload::DurableBatches)) {
             sync_check::check(engine.name, dir.path(), sync_check::Durability::Durable)
                 .with_context(|| format!("{} failed the sync check", engine.name))?;
         }

@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use stratalog::Log;
 
-use crate::Workload;
 use crate::ingest::OpenQueueFn;
+use crate::{RECOVERY_MEBIBYTES, Workload};
 
 /// Describes an engine and how to open it.
 #[derive(Debug, Clone, Copy)]
@@ -17,7 +17,9 @@ pub struct EngineInfo {
     pub can_reopen: bool,
     /// Whether the engine overwrites its old files. It then needs a longer warm-up to reach its steady state.
     pub recycles: bool,
-    /// Returns whether the engine can run a workload other than [`Workload::Ingest`].
+    /// Whether the engine recovers without reading all its records. A large log would take the others too long.
+    pub recovers_large_logs: bool,
+    /// Returns whether the engine has the operations that a workload needs.
     pub supports: fn(Workload) -> bool,
     /// Opens or creates the engine in an existing directory.
     pub open: OpenFn,
@@ -29,27 +31,38 @@ pub struct EngineInfo {
 pub type OpenFn = fn(&Path, Config) -> Result<Box<dyn Engine>>;
 
 impl EngineInfo {
-    /// Describes an engine that supports the blocking, closed-loop workloads that need neither separate streams nor a
-    /// large log.
+    /// Describes an engine that supports the blocking, closed-loop workloads that do not need separate streams.
     pub const fn new(name: &'static str, open: OpenFn) -> Self {
-        let supports = |workload: Workload| {
-            !workload.has_large_log()
-                && !matches!(
-                    workload,
-                    Workload::Pipelined
-                        | Workload::OpenLoop { .. }
-                        | Workload::ColdStreamRead
-                        | Workload::Queue { .. }
-                )
+        let supports = |workload| {
+            !matches!(
+                workload,
+                Workload::Pipelined
+                    | Workload::OpenLoop { .. }
+                    | Workload::ColdStreamRead
+                    | Workload::Queue { .. }
+            )
         };
-        Self { name, can_reopen: true, recycles: false, supports, open, open_queue: None }
+        Self {
+            name,
+            can_reopen: true,
+            recycles: false,
+            recovers_large_logs: false,
+            supports,
+            open,
+            open_queue: None,
+        }
     }
 
-    pub(crate) fn can_run(&self, workload: Workload) -> bool {
-        match workload {
+    /// Returns whether a comparison of `workload` includes this engine.
+    pub fn can_run(&self, workload: Workload) -> bool {
+        let is_eligible = match workload {
             Workload::Ingest { .. } => self.open_queue.is_some(),
-            _ => (self.supports)(workload),
-        }
+            Workload::Recovery { mebibytes, .. } => {
+                self.recovers_large_logs || mebibytes <= RECOVERY_MEBIBYTES[0]
+            }
+            _ => true,
+        };
+        is_eligible && (self.supports)(workload)
     }
 }
 

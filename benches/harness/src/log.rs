@@ -17,6 +17,7 @@ const RETAINED_BYTES: u64 = 64 << 20;
 
 /// A log with default options.
 pub const STRATALOG: EngineInfo = EngineInfo {
+    recovers_large_logs: true,
     supports: |_| true,
     open_queue: Some(LogQueue::open),
     ..EngineInfo::new("stratalog", |dir, config| Ok(Box::new(LogEngine::open(dir, config, Options::new())?)))
@@ -50,7 +51,6 @@ pub const SUBSCRIBED: EngineInfo = EngineInfo {
         let subscriptions = (0..100).map(subscribe).collect::<Result<_, _>>()?;
         Ok(Box::new(LogEngine { subscriptions, ..engine }))
     },
-    open_queue: None,
     ..STRATALOG
 };
 

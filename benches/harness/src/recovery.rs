@@ -14,7 +14,7 @@ use crate::page_cache::evict;
 /// The sizes of the logs in the chart of recovery times.
 pub const RECOVERY_MEBIBYTES: [u64; 3] = [128, 1024, 4096];
 
-/// The most that a process appends before it crashes. It is a multiple of each engine's checkpoint interval.
+/// The most that a process appends before it crashes. It spans two of stratalog's checkpoints, and many of SQLite's.
 const MAX_SESSION_BYTES: u64 = 64 << 20;
 
 /// [Fills](Dataset::fill) an engine with [`Config::capacity_bytes`] more in a child process, then kills the child.
@@ -37,7 +37,8 @@ pub(crate) fn name(mebibytes: u64, cache: Cache) -> String {
 
 /// A log of about a given size.
 ///
-/// Filling a large log takes far longer than recovering it, so it is reused until it has grown by a quarter.
+/// Filling a large log takes far longer than recovering it, so it is reused until it has grown by a quarter. Its records are
+/// verified before it is discarded, which finds a loss in any of its recoveries.
 pub(crate) struct CrashedLog<'a> {
     info: &'a EngineInfo,
     data: &'a Dataset,
@@ -47,6 +48,8 @@ pub(crate) struct CrashedLog<'a> {
     dir: TempDir,
     /// The dataset indexes that the log has.
     appended: Vec<Range<usize>>,
+    /// The number of measurements that are still to come.
+    remaining: usize,
 }
 
 impl<'a> CrashedLog<'a> {
@@ -56,11 +59,12 @@ impl<'a> CrashedLog<'a> {
         crash: CrashFn,
         config: Config,
         dir: TempDir,
+        measurements: usize,
     ) -> Self {
-        Self { info, data, crash, config, dir, appended: Vec::new() }
+        Self { info, data, crash, config, dir, appended: Vec::new(), remaining: measurements }
     }
 
-    /// Crashes the log, and measures its recovery. The first round also verifies its records.
+    /// Crashes the log, and measures its recovery.
     pub(crate) fn measure(
         &mut self,
         timed_loop: TimedLoop<'_>,
@@ -73,12 +77,20 @@ impl<'a> CrashedLog<'a> {
         }
         let measurement = timed_loop.recover(&|| self.open())?;
         self.appended.push(0..1);
-        if round == 0 && cache == Cache::Warm {
-            let mut engine = self.open()?;
-            self.data.verify(&mut *engine, self.appended.iter().cloned())?;
-            engine.close()?;
+        self.remaining -= 1;
+        if self.remaining == 0 || self.has_outgrown_its_size() {
+            self.verify_and_discard()?;
         }
         Ok(measurement)
+    }
+
+    fn intended_records(&self) -> usize {
+        self.config.capacity_bytes as usize / self.config.record_bytes
+    }
+
+    fn has_outgrown_its_size(&self) -> bool {
+        let stored: usize = self.appended.iter().map(Range::len).sum();
+        stored > self.intended_records() / 4 * 5
     }
 
     fn open(&self) -> Result<Box<dyn Engine>> {
@@ -88,10 +100,8 @@ impl<'a> CrashedLog<'a> {
     /// The `seed` chooses how much is appended, so that all engines get the same amount in a round.
     fn append_and_crash(&mut self, seed: u64) -> Result<()> {
         let Config { capacity_bytes, record_bytes, .. } = self.config;
-        let records = capacity_bytes as usize / record_bytes;
-        let stored: usize = self.appended.iter().map(Range::len).sum();
-        if !(records..=records + records / 4).contains(&stored) {
-            self.refill(records)?;
+        if self.appended.is_empty() {
+            self.fill()?;
         }
         let session_bytes = fastrand::Rng::with_seed(seed).u64(..MAX_SESSION_BYTES.min(capacity_bytes / 2));
         (self.crash)(self.info, self.dir.path(), Config { capacity_bytes: session_bytes, ..self.config })?;
@@ -99,13 +109,18 @@ impl<'a> CrashedLog<'a> {
         Ok(())
     }
 
-    fn refill(&mut self, records: usize) -> Result<()> {
-        std::fs::remove_dir_all(&self.dir)?;
-        std::fs::create_dir(&self.dir)?;
+    fn fill(&mut self) -> Result<()> {
         let engine = self.open()?;
-        self.data.fill(&*engine, records)?;
-        self.appended.clear();
-        self.appended.push(0..records);
+        self.data.fill(&*engine, self.intended_records())?;
+        self.appended.push(0..self.intended_records());
         engine.close()
+    }
+
+    fn verify_and_discard(&mut self) -> Result<()> {
+        let mut engine = self.open()?;
+        self.data.verify(&mut *engine, self.appended.drain(..))?;
+        engine.close()?;
+        std::fs::remove_dir_all(&self.dir)?;
+        Ok(std::fs::create_dir(&self.dir)?)
     }
 }

@@ -173,7 +173,10 @@ impl Runner<'_> {
                 Box::new(move |_| timed_loop.open(&|| open(&dir)))
             }
             Workload::Recovery { mebibytes, crash } => {
-                let log = CrashedLog::new(info, &self.data, crash, config, self.create_dir(info)?);
+                let caches = [Cache::Warm, Cache::Cold];
+                let measurements = caches.len() * self.settings.rounds;
+                let log =
+                    CrashedLog::new(info, &self.data, crash, config, self.create_dir(info)?, measurements);
                 let log = Rc::new(RefCell::new(log));
                 let benchmark = |cache| {
                     let log = Rc::clone(&log);
@@ -181,7 +184,7 @@ impl Runner<'_> {
                     let workload = recovery::name(mebibytes, cache);
                     Benchmark { workload, engine: info.name, measure: Box::new(measure) }
                 };
-                return Ok(vec![benchmark(Cache::Warm), benchmark(Cache::Cold)]);
+                return Ok(caches.map(benchmark).into());
             }
             Workload::BufferedRecovery(crash) => Box::new(move |_| {
                 // Recovery modifies the files, so every round needs a new crash.
@@ -339,15 +342,14 @@ impl Fixture {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use std::sync::atomic::{AtomicIsize, Ordering};
+
     use stratalog::ingest::OperationRecord;
 
     use super::*;
     use crate::{Metric, baseline, log};
 
-    /// The runner itself fails if an engine returns too few or too many records.
-    #[test]
-    fn workloads_run_on_the_engines_that_support_them() {
-        let dir = tempfile::tempdir().unwrap();
+    fn runner(dir: &Path) -> Runner<'_> {
         let settings = Settings {
             rounds: 2,
             measurement_time: Duration::from_millis(1),
@@ -356,13 +358,40 @@ mod tests {
             read_bytes: 1 << 20,
             sync_file_system: false,
         };
-        let runner = Runner { dir: dir.path(), data: Dataset::new(300), settings };
+        Runner { dir, data: Dataset::new(300), settings }
+    }
+
+    /// Stands in for a crash, which would need a child process.
+    fn fill(info: &EngineInfo, dir: &Path, config: Config) -> Result<()> {
+        let records = config.capacity_bytes as usize / config.record_bytes;
+        Dataset::new(config.record_bytes).fill(&*(info.open)(dir, config)?, records)
+    }
+
+    #[test]
+    fn record_lost_in_any_crash_fails_the_recovery_workload() {
+        static CRASHES_BEFORE_LOSS: AtomicIsize = AtomicIsize::new(0);
+        let crash = |info: &EngineInfo, dir: &Path, mut config: Config| {
+            if CRASHES_BEFORE_LOSS.fetch_sub(1, Ordering::Relaxed) == 0 {
+                config.capacity_bytes -= config.record_bytes as u64;
+            }
+            fill(info, dir, config)
+        };
+        let dir = tempfile::tempdir().unwrap();
+        // Two rounds have four crashes.
+        for crashes in 0..=4 {
+            CRASHES_BEFORE_LOSS.store(crashes, Ordering::Relaxed);
+            let result = runner(dir.path()).run(Workload::Recovery { mebibytes: 1, crash }, &[STRATALOG]);
+            assert_eq!(result.is_ok(), crashes == 4, "loss after {crashes} crashes");
+        }
+    }
+
+    /// The runner itself fails if an engine returns too few or too many records.
+    #[test]
+    fn workloads_run_on_the_engines_that_support_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let runner = runner(dir.path());
         let record = |id: usize| OperationRecord::add(id.to_string()).embedding([0.5; 8]);
         let records = (0..250).map(record).collect::<Vec<_>>().leak();
-        let crash = |info: &EngineInfo, dir: &Path, config: Config| {
-            let records = config.capacity_bytes as usize / config.record_bytes;
-            Dataset::new(config.record_bytes).fill(&*(info.open)(dir, config)?, records)
-        };
         let engines =
             [STRATALOG, log::POSITIONED, log::SUBSCRIBED, baseline::PLAIN_FILE, baseline::OVERWRITE];
         for (workload, expected) in [
@@ -372,7 +401,7 @@ mod tests {
             (Workload::DurableBatches, &["stratalog", "stratalog-subscribed", "baseline"]),
             (Workload::Queue { batch_records: 100, purge_interval: 8 }, &["stratalog"]),
             (Workload::Ingest { records, producers: 3, batch_records: 100 }, &["stratalog"]),
-            (Workload::Recovery { mebibytes: 1, crash }, &["stratalog", "stratalog"]),
+            (Workload::Recovery { mebibytes: 1, crash: fill }, &["stratalog", "stratalog"]),
         ] {
             let samples = runner.run(workload, &engines).unwrap();
             let rates = samples.iter().filter(|sample| sample.round == 0 && sample.metric == Metric::Rate);

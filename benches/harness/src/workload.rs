@@ -4,8 +4,8 @@ use std::fmt;
 
 use stratalog::ingest::OperationRecord;
 
+use crate::CrashFn;
 use crate::recovery::{self, Cache};
-use crate::{CrashFn, RECOVERY_MEBIBYTES};
 
 pub(crate) const BATCH_RECORDS: usize = 100;
 /// Number of streams in [`Workload::ColdStreamRead`].
@@ -92,11 +92,6 @@ impl Workload {
     /// Returns whether this workload measures unsynced appends.
     pub fn is_buffered(self) -> bool {
         matches!(self, Self::Buffered | Self::BufferedBatches | Self::Queue { .. })
-    }
-
-    /// Returns whether this workload recovers a log that takes too long for an engine that reads all of it.
-    pub fn has_large_log(self) -> bool {
-        matches!(self, Self::Recovery { mebibytes, .. } if mebibytes > RECOVERY_MEBIBYTES[0])
     }
 
     pub(crate) fn is_append(self) -> bool {

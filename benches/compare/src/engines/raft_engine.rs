@@ -11,6 +11,7 @@ use stratalog_bench::log::supports_recycling;
 
 /// Keeps every record, and therefore writes to new files.
 pub(super) const INFO: EngineInfo = EngineInfo {
+    recovers_large_logs: true,
     supports: |workload| !matches!(workload, Workload::Pipelined | Workload::Queue { .. }),
     ..EngineInfo::new("raft-engine", |dir, config| open(dir, config, false))
 };

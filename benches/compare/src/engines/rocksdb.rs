@@ -10,9 +10,7 @@ use stratalog_bench::Workload;
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
 
 pub(super) const INFO: EngineInfo = EngineInfo {
-    supports: |workload| {
-        !workload.has_large_log() && !matches!(workload, Workload::Pipelined | Workload::Queue { .. })
-    },
+    supports: |workload| !matches!(workload, Workload::Pipelined | Workload::Queue { .. }),
     ..EngineInfo::new("rocksdb", open)
 };
 

@@ -9,12 +9,10 @@ use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visi
 
 use super::sqlite_queue::SqliteQueue;
 
-const DEFAULTS: EngineInfo = EngineInfo::new("sqlite", open);
-
 pub(super) const INFO: EngineInfo = EngineInfo {
-    supports: |workload| workload.has_large_log() || (DEFAULTS.supports)(workload),
+    recovers_large_logs: true,
     open_queue: Some(SqliteQueue::open),
-    ..DEFAULTS
+    ..EngineInfo::new("sqlite", open)
 };
 
 struct Sqlite(Mutex<Connection>);
