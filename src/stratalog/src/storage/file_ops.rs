@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use super::os::is_bad_block;
 use super::{Access, DirectoryEntry, Storage, StorageFile, read_full};
@@ -27,9 +27,22 @@ pub(crate) fn list(storage: &dyn Storage) -> Result<Vec<DirectoryEntry>> {
     storage.list().map_err(|e| Error::io("list", storage.name(), e))
 }
 
-/// Returns when an entry of the directory last changed, as the time since the Unix epoch, if that is known.
-pub(crate) fn directory_modified(storage: &dyn Storage) -> Option<Duration> {
-    storage.os_directory()?.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()
+/// Returns when the directory last changed, as the time since the Unix epoch, if that is known.
+///
+/// This is the status change time, which unlike the modification time cannot be set back.
+#[cfg(unix)]
+pub(crate) fn directory_changed(storage: &dyn Storage) -> Option<Duration> {
+    use std::os::unix::fs::MetadataExt;
+
+    let metadata = storage.os_directory()?.metadata().ok()?;
+    let seconds = Duration::from_secs(metadata.ctime().try_into().ok()?);
+    seconds.checked_add(Duration::from_nanos(metadata.ctime_nsec().try_into().ok()?))
+}
+
+/// Returns when the directory was last modified, as the time since the Unix epoch, if that is known.
+#[cfg(not(unix))]
+pub(crate) fn directory_changed(storage: &dyn Storage) -> Option<Duration> {
+    storage.os_directory()?.metadata().ok()?.modified().ok()?.duration_since(std::time::UNIX_EPOCH).ok()
 }
 
 /// Opens a file for reading.

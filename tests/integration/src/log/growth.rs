@@ -165,8 +165,14 @@ fn idle_follower_stops_listing_the_directory_and_still_finds_new_segments() {
     let disk = Arc::new(DiskStorage::existing(dir.path()).unwrap());
     let follower =
         testkit::open_follower(&manual_options(), &HookedStorage::around(disk, Arc::new(count), no_hook()));
+    let directory = std::fs::File::open(dir.path()).unwrap();
     for n in 0..5 {
+        let modified = directory.metadata().unwrap().modified().unwrap();
         writer.stream("a").append(batch(n, 1, 25_000)).unwrap();
+        if n >= 3 {
+            // Tools that copy files into a directory may set its time back.
+            directory.set_modified(modified).unwrap();
+        }
         follower.refresh().unwrap();
         assert_eq!(follower.committed(), writer.committed());
         wait_until("a poll lists nothing", || {

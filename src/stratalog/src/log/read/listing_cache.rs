@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::storage::{Storage, file_ops};
 
-/// Changes within one tick of the kernel's clock, at most 10 ms on Linux, can have the same modification time.
+/// Changes within one tick of the kernel's clock, at most 10 ms on Linux, can have the same timestamp.
 const TICK: Duration = Duration::from_millis(50);
 
 /// Replaces [`TICK`] if the time has no fraction of a second. The coarsest file system, FAT, counts in units of two.
@@ -15,14 +15,14 @@ const COARSE_TICK: Duration = Duration::from_secs(3);
 /// A listing is not used for longer than this, in case the file system keeps no times for directories.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// The latest listing of a directory, which is valid for as long as its modification time stays the same.
+/// The latest listing of a directory, which is valid for as long as the time of its last change stays the same.
 #[derive(Debug, Default)]
 pub(super) struct ListingCache {
     listing: Arc<DirectoryListing>,
-    modified: Option<Duration>,
-    /// The uptime in microseconds at which `modified` was first seen.
+    changed_at: Option<Duration>,
+    /// The uptime in microseconds at which `changed_at` was first seen.
     first_seen: i64,
-    /// Whether the tick of `modified` had ended at the last call of `get`, so that any further change will show.
+    /// Whether the tick of `changed_at` had ended at the last call of `get`, so that any further change will show.
     is_settled: bool,
     /// Whether `listing` was read after that.
     is_valid: bool,
@@ -31,15 +31,15 @@ pub(super) struct ListingCache {
 impl ListingCache {
     /// Returns the listing, unless the directory may have changed.
     pub(super) fn get(&mut self, storage: &dyn Storage) -> Option<Arc<DirectoryListing>> {
-        let modified = file_ops::directory_modified(storage);
+        let changed_at = file_ops::directory_changed(storage);
         let now = storage.uptime_micros();
         let since = |time: i64| Duration::from_micros(now.abs_diff(time));
-        if modified != self.modified || since(self.first_seen) > MAX_AGE {
-            self.modified = modified;
+        if changed_at != self.changed_at || since(self.first_seen) > MAX_AGE {
+            self.changed_at = changed_at;
             self.first_seen = now;
             self.is_valid = false;
         }
-        self.is_settled = modified.is_some_and(|modified| since(self.first_seen) > tick(modified));
+        self.is_settled = changed_at.is_some_and(|changed_at| since(self.first_seen) > tick(changed_at));
         self.is_valid.then(|| Arc::clone(&self.listing))
     }
 
@@ -55,6 +55,6 @@ impl ListingCache {
     }
 }
 
-fn tick(modified: Duration) -> Duration {
-    if modified.subsec_nanos() > 0 { TICK } else { COARSE_TICK }
+fn tick(changed_at: Duration) -> Duration {
+    if changed_at.subsec_nanos() > 0 { TICK } else { COARSE_TICK }
 }
