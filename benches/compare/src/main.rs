@@ -5,6 +5,7 @@ mod engines;
 mod sample;
 mod sync_check;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
@@ -34,7 +35,7 @@ struct Args {
     /// Duration of one measurement
     #[arg(long, default_value_t = 0.5)]
     seconds: f64,
-    /// Include only workloads whose names start with one of these prefixes
+    /// Include only these workloads. The first words of a name, such as `durable`, select all that start with them
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Include only these engines
@@ -64,9 +65,9 @@ struct Args {
 #[derive(Debug, Subcommand)]
 enum InternalCommand {
     #[command(hide = true)]
-    CheckSync { engine: String, dir: PathBuf, durability: sync_check::Durability },
+    CheckSync { engine: String, dir: PathBuf, mode: sync_check::Mode },
     #[command(hide = true)]
-    TracedAppends { engine: String, dir: PathBuf, durability: sync_check::Durability },
+    TracedAppends { engine: String, dir: PathBuf, mode: sync_check::Mode },
     #[command(hide = true)]
     FillAndCrash {
         engine: String,
@@ -80,11 +81,40 @@ enum InternalCommand {
 
 impl Args {
     fn includes_workload(&self, name: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|prefix| name.starts_with(prefix))
+        self.only.is_empty() || self.only.iter().any(|words| starts_with_words(name, words))
     }
 
     fn includes_engine(&self, name: &str) -> bool {
         self.engines.is_empty() || self.engines.iter().any(|engine| engine.name == name)
+    }
+
+    /// Fails if an entry of `--only` selects none of the workloads with these `names`.
+    fn check_selection(&self, names: &[String]) -> Result<()> {
+        for words in &self.only {
+            let is_known = names.iter().any(|name| starts_with_words(name, words));
+            ensure!(is_known, "no workload starts with {words:?}; choose from {}", names.join(", "));
+        }
+        Ok(())
+    }
+
+    fn workloads(&self) -> Result<Vec<Workload>> {
+        let mut workloads = all_workloads(self.quick)?;
+        self.check_selection(&workloads.iter().map(Workload::to_string).collect::<Vec<_>>())?;
+        workloads.retain(|workload| self.includes_workload(&workload.to_string()));
+        Ok(workloads)
+    }
+
+    fn recorded_samples(&self, path: &Path) -> Result<Vec<Sample>> {
+        let mut samples = read_csv(path)?;
+        let names: BTreeSet<_> = samples.iter().map(|sample| sample.workload.clone()).collect();
+        self.check_selection(&Vec::from_iter(names))?;
+        samples.retain(|sample| {
+            self.includes_workload(&sample.workload)
+                && self.includes_engine(&sample.engine)
+                && (self.record_bytes.is_empty() || self.record_bytes.contains(&sample.record_bytes))
+        });
+        ensure!(!samples.is_empty(), "{} has no matching samples", path.display());
+        Ok(samples)
     }
 
     fn record_sizes(&self, workload: Workload) -> &[usize] {
@@ -111,14 +141,17 @@ impl Args {
     }
 }
 
+/// Returns whether `name` starts with the hyphenated `words`, so that `ingest-1` does not select `ingest-16-by-1`.
+fn starts_with_words(name: &str, words: &str) -> bool {
+    name.strip_prefix(words).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+}
+
 fn main() -> Result<()> {
     let args = Args::parse();
     match args.command {
-        Some(InternalCommand::CheckSync { engine, dir, durability }) => {
-            sync_check::check(&engine, &dir, durability)
-        }
-        Some(InternalCommand::TracedAppends { engine, dir, durability }) => {
-            sync_check::traced_appends(&engines::find(&engine)?, &dir, durability)
+        Some(InternalCommand::CheckSync { engine, dir, mode }) => sync_check::check(&engine, &dir, mode),
+        Some(InternalCommand::TracedAppends { engine, dir, mode }) => {
+            sync_check::traced_appends(&engines::find(&engine)?, &dir, mode)
         }
         Some(InternalCommand::FillAndCrash { engine, dir, record_bytes, total_bytes, durable }) => {
             crash::fill_and_crash(&engines::find(&engine)?, &dir, record_bytes, total_bytes, durable)
@@ -128,7 +161,7 @@ fn main() -> Result<()> {
 }
 
 /// Returns all workloads in report order.
-fn workloads(quick: bool) -> Result<Vec<Workload>> {
+fn all_workloads(quick: bool) -> Result<Vec<Workload>> {
     let records = &*sample::records()?.leak();
     let ingest = |(producers, batch_records)| Workload::Ingest { records, producers, batch_records };
     let mut workloads = [(1, 1), (1, 100), (16, 1), (16, 100)].map(ingest).to_vec();
@@ -148,31 +181,24 @@ fn workloads(quick: bool) -> Result<Vec<Workload>> {
 }
 
 fn run(args: &Args) -> Result<()> {
-    let mut workloads = workloads(args.quick)?;
-    for prefix in &args.only {
-        let is_known = workloads.iter().any(|workload| workload.to_string().starts_with(prefix));
-        ensure!(is_known, "no workload starts with {prefix:?}; see --list");
-    }
-    workloads.retain(|workload| args.includes_workload(&workload.to_string()));
     let engines: Vec<_> =
         engines::ALL.iter().copied().filter(|engine| args.includes_engine(engine.name)).collect();
     if args.list {
-        workloads.iter().try_for_each(|workload| writeln!(stdout(), "workload  {workload}"))?;
+        args.workloads()?.iter().try_for_each(|workload| writeln!(stdout(), "workload  {workload}"))?;
         engines.iter().try_for_each(|engine| writeln!(stdout(), "engine    {}", engine.name))?;
         return Ok(());
     }
 
     create_dir(&args.out)?;
     let report = if let Some(path) = &args.from_csv {
-        let mut samples = read_csv(path)?;
-        samples.retain(|sample| {
-            args.includes_workload(&sample.workload)
-                && args.includes_engine(&sample.engine)
-                && (args.record_bytes.is_empty() || args.record_bytes.contains(&sample.record_bytes))
-        });
-        ensure!(!samples.is_empty(), "{} has no matching samples", path.display());
-        Report::new(None, &samples)
+        Report::new(None, &args.recorded_samples(path)?)
     } else {
+        let mut workloads = args.workloads()?;
+        workloads.retain(|&workload| engines.iter().any(|engine| engine.can_run(workload)));
+        ensure!(
+            !workloads.is_empty(),
+            "these engines support none of these workloads; add stratalog to --engines"
+        );
         create_dir(&args.dir)?;
         let machine = Machine::detect(&args.dir);
         ensure!(!machine.in_memory, "{} is in memory; choose a disk with --dir", args.dir.display());
@@ -212,9 +238,9 @@ fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Resul
     );
     let dir = tempfile::TempDir::with_prefix_in("stratalog-compare-", &args.dir)?;
 
-    if !args.skip_sync_check && workloads.iter().any(|workload| workload.is_durable()) {
-        for engine in engines.iter().filter(|engine| engine.can_run(Workload::DurableBatches)) {
-            sync_check::check(engine.name, dir.path(), sync_check::Durability::Durable)
+    if !args.skip_sync_check {
+        for engine in engines {
+            sync_check::check_engine(engine, dir.path())
                 .with_context(|| format!("{} failed the sync check", engine.name))?;
         }
     }

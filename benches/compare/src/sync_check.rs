@@ -10,6 +10,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use stratalog::ingest::OperationRecord;
+use stratalog_bench::Workload;
 use stratalog_bench::engine::{Config, EngineInfo};
 
 const PRODUCERS: usize = 4;
@@ -19,15 +21,29 @@ const RECORD_BYTES: usize = 2048;
 const MARKER_PREFIX: &str = "/stratalog-compare-marker";
 const TRACE_FILTER: &str = "trace=statx,openat,fsync,fdatasync,msync,write,writev,pwrite64,pwritev,pwritev2";
 
-/// The mode to open the engine in. Tests use `Buffered` to prove that the check can fail.
+/// The way in which the engine is used.
 #[derive(Debug, Clone, Copy, PartialEq, clap::ValueEnum)]
-pub(crate) enum Durability {
+pub(crate) enum Mode {
     Durable,
+    /// Tests use this to prove that the check can fail.
     Buffered,
+    /// As the queue of the ingest workloads, beside its consumer.
+    Ingest,
+}
+
+/// Checks each kind of durable append that an engine has.
+pub(crate) fn check_engine(info: &EngineInfo, dir: &Path) -> Result<()> {
+    if info.can_run(Workload::DurableBatches) {
+        check(info.name, dir, Mode::Durable)?;
+    }
+    if info.open_queue.is_some() {
+        check(info.name, dir, Mode::Ingest)?;
+    }
+    Ok(())
 }
 
 /// Runs the check in a temporary subdirectory of `dir`.
-pub(crate) fn check(engine: &str, dir: &Path, durability: Durability) -> Result<()> {
+pub(crate) fn check(engine: &str, dir: &Path, mode: Mode) -> Result<()> {
     let data_dir = tempfile::tempdir_in(dir)?;
     let trace = tempfile::NamedTempFile::new_in(dir)?;
     let status = Command::new("strace")
@@ -36,7 +52,7 @@ pub(crate) fn check(engine: &str, dir: &Path, durability: Durability) -> Result<
         .arg(std::env::current_exe()?)
         .args(["traced-appends", engine])
         .arg(data_dir.path())
-        .arg(if durability == Durability::Durable { "durable" } else { "buffered" })
+        .arg(format!("{mode:?}").to_lowercase())
         .status()
         .context("failed to run strace; install it or pass --skip-sync-check")?;
     ensure!(status.success(), "the traced process failed: {status}");
@@ -48,20 +64,36 @@ pub(crate) fn check(engine: &str, dir: &Path, durability: Durability) -> Result<
 }
 
 /// The body of the traced child process.
-pub(crate) fn traced_appends(info: &EngineInfo, dir: &Path, durability: Durability) -> Result<()> {
+pub(crate) fn traced_appends(info: &EngineInfo, dir: &Path, mode: Mode) -> Result<()> {
+    if mode == Mode::Ingest {
+        let queue = info.open_queue.context("this engine is not a queue")?(dir, Box::new(drop))?;
+        append_between_markers(|_| Ok(|| queue.submit(&[OperationRecord::delete("id")])))?;
+        return queue.close();
+    }
     let config = Config {
-        durable: durability == Durability::Durable,
+        durable: mode == Mode::Durable,
         record_bytes: RECORD_BYTES,
         producers: PRODUCERS,
         capacity_bytes: 8 << 20,
         random_reads: false,
     };
     let engine = (info.open)(dir, config)?;
-    let produce = |id| {
+    append_between_markers(|id| {
         let mut append = engine.producer(id)?;
+        Ok(move || append(&[&[1; RECORD_BYTES]]))
+    })?;
+    engine.close()
+}
+
+/// Runs the producer threads. Each passes its ID to `producer`, and gets a function that makes one append.
+fn append_between_markers<P: FnMut() -> Result<()>>(
+    producer: impl Fn(usize) -> Result<P> + Sync,
+) -> Result<()> {
+    let produce = |id| {
+        let mut append = producer(id)?;
         for index in 0..APPENDS_PER_PRODUCER {
             let _ = fs::metadata(format!("{MARKER_PREFIX}/begin/{id}/{index}"));
-            append(&[&[1; RECORD_BYTES]])?;
+            append()?;
             let _ = fs::metadata(format!("{MARKER_PREFIX}/end/{id}/{index}"));
         }
         anyhow::Ok(())
@@ -71,8 +103,7 @@ pub(crate) fn traced_appends(info: &EngineInfo, dir: &Path, durability: Durabili
         threads
             .into_iter()
             .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a producer panicked"))?)
-    })?;
-    engine.close()
+    })
 }
 
 #[derive(Debug, Default)]

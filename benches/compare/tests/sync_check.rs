@@ -3,9 +3,9 @@
 use std::io;
 use std::process::{Command, Output};
 
-fn check_sync(engine: &str, durability: &str) -> io::Result<Output> {
+fn check_sync(engine: &str, mode: &str) -> io::Result<Output> {
     Command::new(env!("CARGO_BIN_EXE_stratalog-compare"))
-        .args(["check-sync", engine, env!("CARGO_TARGET_TMPDIR"), durability])
+        .args(["check-sync", engine, env!("CARGO_TARGET_TMPDIR"), mode])
         .output()
 }
 
@@ -13,6 +13,14 @@ fn check_sync(engine: &str, durability: &str) -> io::Result<Output> {
 fn durable_log_passes() {
     let output = check_sync("stratalog", "durable").unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn both_ingest_queues_pass() {
+    for engine in ["stratalog", "sqlite"] {
+        let output = check_sync(engine, "ingest").unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
 }
 
 #[test]

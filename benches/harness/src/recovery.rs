@@ -37,7 +37,7 @@ pub(crate) fn name(mebibytes: u64, cache: Cache) -> String {
 
 /// A log of about a given size.
 ///
-/// Filling a large log takes far longer than recovering it, so it is reused until it has grown by a quarter. Its records are
+/// Filling a large log takes far longer than recovering it, so it is reused while it is at most a fifth too large. Its records are
 /// verified before it is discarded, which finds a loss in any of its recoveries.
 pub(crate) struct CrashedLog<'a> {
     info: &'a EngineInfo,
@@ -78,19 +78,10 @@ impl<'a> CrashedLog<'a> {
         let measurement = timed_loop.recover(&|| self.open())?;
         self.appended.push(0..1);
         self.remaining -= 1;
-        if self.remaining == 0 || self.has_outgrown_its_size() {
+        if self.remaining == 0 {
             self.verify_and_discard()?;
         }
         Ok(measurement)
-    }
-
-    fn intended_records(&self) -> usize {
-        self.config.capacity_bytes as usize / self.config.record_bytes
-    }
-
-    fn has_outgrown_its_size(&self) -> bool {
-        let stored: usize = self.appended.iter().map(Range::len).sum();
-        stored > self.intended_records() / 4 * 5
     }
 
     fn open(&self) -> Result<Box<dyn Engine>> {
@@ -100,19 +91,25 @@ impl<'a> CrashedLog<'a> {
     /// The `seed` chooses how much is appended, so that all engines get the same amount in a round.
     fn append_and_crash(&mut self, seed: u64) -> Result<()> {
         let Config { capacity_bytes, record_bytes, .. } = self.config;
-        if self.appended.is_empty() {
-            self.fill()?;
-        }
+        let records = capacity_bytes as usize / record_bytes;
         let session_bytes = fastrand::Rng::with_seed(seed).u64(..MAX_SESSION_BYTES.min(capacity_bytes / 2));
+        let session_records = session_bytes as usize / record_bytes;
+        let stored: usize = self.appended.iter().map(Range::len).sum();
+        if stored + session_records > records + records / 5 {
+            self.verify_and_discard()?;
+        }
+        if self.appended.is_empty() {
+            self.fill(records - session_records)?;
+        }
         (self.crash)(self.info, self.dir.path(), Config { capacity_bytes: session_bytes, ..self.config })?;
-        self.appended.push(0..session_bytes as usize / record_bytes);
+        self.appended.push(0..session_records);
         Ok(())
     }
 
-    fn fill(&mut self) -> Result<()> {
+    fn fill(&mut self, records: usize) -> Result<()> {
         let engine = self.open()?;
-        self.data.fill(&*engine, self.intended_records())?;
-        self.appended.push(0..self.intended_records());
+        self.data.fill(&*engine, records)?;
+        self.appended.push(0..records);
         engine.close()
     }
 

@@ -26,9 +26,9 @@ const WARM_UP_BYTES: u64 = 32 << 20;
 const RECYCLING_WARM_UP_BYTES: u64 = 320 << 20;
 /// Approximate per-record overhead of an engine. Smaller records count as this size, to bound disk use.
 const MIN_RECORD_BYTES: usize = 128;
-/// A measurement of durable batches should end at its size limit, so that it spans several segments. Its time limit is
-/// this many times that of the others.
-const BATCHES_TIME_FACTOR: u32 = 6;
+/// A measurement of durable batches or of ingest should span several segments. Its time limit is this many times that of
+/// the others.
+const LONG_TIME_FACTOR: u32 = 6;
 
 /// Controls the length and size of a run.
 #[derive(Debug, Clone, Copy)]
@@ -86,12 +86,20 @@ impl Runner<'_> {
         let mut rng = fastrand::Rng::with_seed(1);
         let mut samples = Vec::new();
         for round in 0..self.settings.rounds {
+            let mut measurements = Vec::new();
+            // In a fixed or rotating order, an engine would always inherit the disk from the same one.
+            rng.shuffle(&mut order);
             for &index in &order {
-                let Benchmark { workload, engine, measure } = &mut benchmarks[index];
+                let Benchmark { engine, measure, .. } = &mut benchmarks[index];
                 if self.settings.sync_file_system {
                     rustix::fs::sync();
                 }
-                let measurement = measure(round).with_context(|| context(engine))?;
+                measurements.push((index, measure(round).with_context(|| context(engine))?));
+            }
+            // Reports list the engines in the order of their samples.
+            measurements.sort_by_key(|(index, _)| *index);
+            for (Benchmark { workload, engine, .. }, (_, measurement)) in benchmarks.iter().zip(measurements)
+            {
                 samples.extend(measurement.metrics().into_iter().map(|(metric, value)| Sample {
                     workload: workload.clone(),
                     record_bytes: self.data.record_bytes,
@@ -101,8 +109,6 @@ impl Runner<'_> {
                     value,
                 }));
             }
-            // In a fixed or rotating order, an engine would always inherit the disk from the same one.
-            rng.shuffle(&mut order);
         }
         Ok(samples)
     }
@@ -303,8 +309,8 @@ impl Runner<'_> {
             | Workload::ColdStreamRead
             | Workload::Recovery { .. }
             | Workload::BufferedRecovery(_) => Duration::ZERO,
-            Workload::BulkLoad | Workload::DurableBatches | Workload::Ingest { batch_records: 2.., .. } => {
-                BATCHES_TIME_FACTOR * measurement_time
+            Workload::BulkLoad | Workload::DurableBatches | Workload::Ingest { .. } => {
+                LONG_TIME_FACTOR * measurement_time
             }
             _ => measurement_time,
         };
