@@ -77,17 +77,20 @@ fn skips_segments_that_are_purged_in_order() {
 
 #[test]
 fn copies_large_segment_in_chunks() {
-    let storage = MemoryStorage::new();
-    let log = open(&without_threads(eager_options()).segment_bytes(8 << 20), &storage);
-    for n in 0..800 {
-        log.stream(stream(n % 3)).append(batch(n as u64, 1, 12_000)).unwrap();
+    // With the larger records, a chunk ends while some are still in the write buffer.
+    for record_bytes in [12_000, 300_000] {
+        let storage = MemoryStorage::new();
+        let log = open(&without_threads(eager_options()).segment_bytes(8 << 20), &storage);
+        for n in 0..9_600_000 / record_bytes {
+            log.stream(stream(n as u128 % 3)).append(batch(n as u64, 1, record_bytes)).unwrap();
+        }
+        (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
+        let expected = read_all(&log);
+        log.run_maintenance().unwrap();
+        assert!(log.stats().compaction.freed_bytes > 2 << 20, "{:?}", log.stats().compaction);
+        assert!(read_all(&log) == expected);
+        assert_clean(&storage);
     }
-    (0..2).for_each(|id| log.stream(stream(id)).delete().unwrap());
-    let expected = read_all(&log);
-    log.run_maintenance().unwrap();
-    assert!(log.stats().compaction.freed_bytes > 2 << 20, "{:?}", log.stats().compaction);
-    assert!(read_all(&log) == expected);
-    assert_clean(&storage);
 }
 
 /// Purged records must stay on disk until the purge itself is durable.
