@@ -108,13 +108,20 @@ impl Feed for CachedFeed {
         }
     }
 
-    fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {
+    fn store_position(
+        &self,
+        stream: StreamId,
+        name: &str,
+        seq_id: SeqId,
+        generation: u64,
+        _purge: bool,
+    ) -> Result<()> {
         let advance = || self.backend.update_cursor(stream, name, CursorUpdate::Advance(seq_id), generation);
         Ok(self.request(stream, advance).map(drop)?)
     }
 
-    fn purge_consumed(&self, stream: StreamId) -> Result<()> {
-        Ok(self.backend.purge(stream, None).map(drop)?)
+    fn purge_consumed(&self, stream: StreamId) -> Result<LogOffset> {
+        Ok(self.backend.purge(stream, None)?.map_or(LogOffset(0), |purged| purged.log_offset))
     }
 
     fn invalidations(&self) -> u64 {

@@ -26,6 +26,8 @@ const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
 /// The reason why the delivery loop returned.
 enum Outcome {
     CaughtUp,
+    /// The subscription has caught up, but has to try again at the given time to purge what it has consumed.
+    AwaitingPurge(Instant),
     /// The time slice expired, and more records may be available.
     Preempted,
     /// A partial batch is waiting for more records until the given time.
@@ -100,10 +102,15 @@ fn deliver_batches(
         };
         if records.is_empty() {
             task.limits = subscription.options.limits;
+            let purge_retry =
+                task.purges.as_mut().and_then(|purges| purges.catch_up(state.feed.as_ref(), subscription));
             subscription.mark_caught_up(batch_end);
             state.scheduler().notify_position_waiters();
             let ended = subscription.options.end.is_some_and(|end| batch_end >= end);
-            return if ended { Outcome::Terminated(Termination::Ended) } else { Outcome::CaughtUp };
+            if ended {
+                return Outcome::Terminated(Termination::Ended);
+            }
+            return purge_retry.map_or(Outcome::CaughtUp, Outcome::AwaitingPurge);
         }
         if !has_lingered && let Some(linger) = start_linger(state, subscription, task, records) {
             task.linger = Some(linger);
@@ -231,7 +238,7 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
     let stream = subscription.stream;
     let describe =
         |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
-    match feed.store_position(stream, name, seq_id, task.generation) {
+    match feed.store_position(stream, name, seq_id, task.generation, task.purges.is_some()) {
         // Someone else may have advanced the cursor further.
         Ok(()) | Err(Error::CursorDirection { .. }) => {}
         Err(Error::Closed) => return Err(Outcome::Terminated(Termination::Closed)),
@@ -254,13 +261,11 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
     }
     task.pending_cursor = None;
     task.attempts = 0;
+    if let Some(purges) = &mut task.purges {
+        purges.after_advance(feed.as_ref(), subscription);
+    }
     subscription.mark_stored();
     state.scheduler().notify_position_waiters();
-    if subscription.options.purge
-        && let Err(error) = feed.purge_consumed(stream)
-    {
-        subscription.record_error(format!("failed to purge up to cursor {name:?}: {error}"));
-    }
     Ok(())
 }
 
@@ -275,7 +280,7 @@ fn finish(
     let mut next = match outcome {
         Outcome::CaughtUp => Ok(Yield::Idle),
         Outcome::Preempted => Ok(Yield::Queued),
-        Outcome::Lingering(deadline) => Ok(Yield::Linger(deadline)),
+        Outcome::Lingering(deadline) | Outcome::AwaitingPurge(deadline) => Ok(Yield::Linger(deadline)),
         Outcome::Terminated(reason) => Err(reason),
         Outcome::Rejected(message) => {
             subscription.record_failed_attempt(message);

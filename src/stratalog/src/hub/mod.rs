@@ -15,6 +15,7 @@ mod feed;
 mod handle;
 mod options;
 mod pull;
+mod purges;
 mod reader;
 mod scheduler;
 mod shared;

@@ -224,8 +224,11 @@ impl SubscribeOptions {
 
     /// Sets whether to purge records that all of the stream's cursors have passed. Defaults to `false`.
     ///
-    /// The subscription must [advance a cursor](Self::advance_cursor). The purge only runs if it may free a
-    /// segment. A failed purge is reported in the status and retried after the next batch.
+    /// The subscription must [advance a cursor](Self::advance_cursor). It purges whenever it does so, and on a local
+    /// log in the same commit. If a slower cursor holds records back, or a purge fails, the subscription tries again
+    /// after its next batch, and meanwhile at intervals that grow to a minute. Failures are reported in the status.
+    ///
+    /// Maintenance frees the space shortly afterwards. [`Log::compact`](crate::Log::compact) erases the records.
     #[must_use]
     pub fn purge(mut self, purge: bool) -> Self {
         self.purge = purge;

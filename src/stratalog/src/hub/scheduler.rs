@@ -6,7 +6,7 @@
 //! ```text
 //! Running -> Idle    -> Queued -> Running    caught up, then woken by a commit
 //! Running -> Backoff -> Queued -> Running    failed, then woken by the timer
-//! Running -> Linger  -> Queued -> Running    read a partial batch, then woken by a commit or the timer
+//! Running -> Linger  -> Queued -> Running    has a partial batch or a purge to finish, then woken by a commit or the timer
 //! Running ------------> Queued -> Running    time slice expired
 //! ```
 //!
@@ -792,8 +792,11 @@ impl State {
     /// Marks an idle or queued subscription as running on `thread`. Returns `false` in any other phase.
     fn claim(&mut self, key: u64, thread: ThreadId) -> bool {
         let Some(slot) = self.slots.get_mut(&key) else { return false };
-        let available = matches!(slot.phase, Phase::Idle | Phase::Queued);
+        let available = slot.phase.awaits_records() || slot.phase == Phase::Queued;
         if available {
+            if let Phase::Linger(deadline) = slot.phase {
+                self.timer.retries.remove(&(deadline, key));
+            }
             slot.phase = Phase::Running(thread);
             self.remove_end_waiter(key);
         }

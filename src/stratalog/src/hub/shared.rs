@@ -73,12 +73,13 @@ impl SharedReader {
     ///
     /// Returns `None` if the consumer has to use that reader, which is also how it learns of any error.
     pub(super) fn read(&self, feed: &dyn Feed, committed: SeqId, request: Request) -> Option<SharedBatch> {
-        let window = self.window(feed.purge_epoch()?, request)?;
+        let is_readable = || feed.shareable_after(self.stream).filter(|purged| *purged <= request.position);
+        is_readable()?;
+        let window = self.window(request)?;
         let mut window = if request.may_block { window.lock() } else { window.try_lock()? };
-        // Waiting for the lock may have taken a while, so load the epoch again.
-        let epoch = feed.purge_epoch()?;
-        if window.epoch != epoch {
-            *window = request.is_current.then(|| Window::new(epoch, request.position))?;
+        // Waiting for the lock may have taken a while, so check again.
+        if window.upto < is_readable()? {
+            *window = request.is_current.then(|| Window::new(request.position))?;
         }
         while window.is_near(request.position) {
             let (range, end) = window.select(request);
@@ -94,10 +95,10 @@ impl SharedReader {
         None
     }
 
-    fn window(&self, epoch: u64, request: Request) -> Option<Arc<OrderedMutex<Window>>> {
+    fn window(&self, request: Request) -> Option<Arc<OrderedMutex<Window>>> {
         let mut current = self.window.lock();
         current.upgrade().or_else(|| {
-            let window = request.is_current.then(|| Window::new(epoch, request.position))?;
+            let window = request.is_current.then(|| Window::new(request.position))?;
             let window = Arc::new(OrderedMutex::new(lock_order::WINDOW, window));
             self.scheduler.upgrade()?.retain_window(&window);
             *current = Arc::downgrade(&window);
@@ -114,12 +115,10 @@ enum BatchEnd {
     Window,
 }
 
-/// All records of a stream with `after < SeqId <= upto`.
+/// All records of a stream with `after < SeqId <= upto`, of which the oldest may since have been purged.
 ///
 /// The payloads are copies. Those in a memory map could be corrupted after they have been verified.
 pub(super) struct Window {
-    /// The feed's purge epoch from before the records were read.
-    epoch: u64,
     after: SeqId,
     upto: SeqId,
     /// Each record, with the total size of the payloads that the window has had up to and including it.
@@ -131,15 +130,8 @@ pub(super) struct Window {
 }
 
 impl Window {
-    fn new(epoch: u64, after: SeqId) -> Self {
-        Window {
-            epoch,
-            after,
-            upto: after,
-            records: VecDeque::new(),
-            dropped_bytes: 0,
-            latest: Arc::default(),
-        }
+    fn new(after: SeqId) -> Self {
+        Window { after, upto: after, records: VecDeque::new(), dropped_bytes: 0, latest: Arc::default() }
     }
 
     /// Returns whether the records after `position` are in the window, or would be after a short read.

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::options::{BatchLimits, DeadLetterHook, Delivery, StopHook, SubscribeOptions};
+use super::purges::Purges;
 use super::reader::BatchReader;
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
@@ -168,6 +169,8 @@ pub(super) struct Task {
     /// The limits of the next batch, which are reduced to isolate a rejected record.
     pub(super) limits: BatchLimits,
     pub(super) linger: Option<Linger>,
+    /// Set if the subscription purges the records that have been consumed.
+    pub(super) purges: Option<Purges>,
 }
 
 /// A partial batch that is waiting for more records.
@@ -231,6 +234,7 @@ impl Subscription {
             on_stop: options.on_stop.take(),
             limits: options.limits,
             linger: None,
+            purges: options.purge.then(Purges::new),
         });
         Subscription {
             key,

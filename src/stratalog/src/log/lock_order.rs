@@ -6,18 +6,20 @@
 
 use crate::sync::{Layer, Rank};
 
+/// Lets one subscription at a time reclaim space on a nearly full volume.
+pub(crate) const URGENT_RECLAIM: Rank = Rank::new(Layer::Log, 0, "urgent reclaim");
 /// Protects a follower's scan position.
 pub(crate) const FOLLOWER: Rank = Rank::new(Layer::Log, 0, "follower");
 /// Protects the retention policies and their progress. Followers do not use it.
 pub(crate) const RETENTION: Rank = Rank::new(Layer::Log, 0, "retention");
-/// Prevents a cursor from being rolled back or dropped while it advances.
-pub(crate) const CURSORS: Rank = Rank::new(Layer::Log, 0, "cursors");
-/// Serializes purges with the creation and rollback of cursors.
-pub(crate) const PURGE: Rank = Rank::new(Layer::Log, 1, "purge");
+/// Excludes changes to the metadata of all streams.
+pub(crate) const ALL_STREAMS: Rank = Rank::new(Layer::Log, 1, "all streams");
 /// Protects the commit times that retention by age tracks.
 pub(crate) const AGES: Rank = Rank::new(Layer::Log, 1, "ages");
 /// Makes purges wait for the first compaction after a crash.
 pub(crate) const CATCH_UP: Rank = Rank::new(Layer::Log, 1, "catch-up");
+/// Orders the changes to the metadata of one stream.
+pub(crate) const STREAM: Rank = Rank::new(Layer::Log, 2, "stream");
 /// Serializes compactions.
 pub(crate) const COMPACTION: Rank = Rank::new(Layer::Log, 2, "compaction");
 /// Serializes freeing segments and replacing their files.

@@ -12,7 +12,9 @@ mod ordered;
 mod scheduled;
 
 pub(crate) use gate::Gate;
-pub(crate) use ordered::{Layer, OrderedMutex, OrderedMutexGuard, OrderedRwLock, Rank};
+pub(crate) use ordered::{
+    Layer, OrderedMutex, OrderedMutexGuard, OrderedReadGuard, OrderedRwLock, OrderedWriteGuard, Rank,
+};
 
 #[cfg(not(shuttle))]
 pub(crate) use fork_safe::{

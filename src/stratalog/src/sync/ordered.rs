@@ -123,6 +123,8 @@ pub(crate) struct OrderedGuard<G> {
 }
 
 pub(crate) type OrderedMutexGuard<'a, T> = OrderedGuard<MutexGuard<'a, T>>;
+pub(crate) type OrderedReadGuard<'a, T> = OrderedGuard<RwLockReadGuard<'a, T>>;
+pub(crate) type OrderedWriteGuard<'a, T> = OrderedGuard<RwLockWriteGuard<'a, T>>;
 
 impl<T> OrderedMutex<T> {
     pub(crate) const fn new(rank: Rank, value: T) -> Self {
@@ -146,12 +148,12 @@ impl<T> OrderedRwLock<T> {
         OrderedRwLock { rank, inner: RwLock::new(value) }
     }
 
-    pub(crate) fn read(&self) -> OrderedGuard<RwLockReadGuard<'_, T>> {
+    pub(crate) fn read(&self) -> OrderedReadGuard<'_, T> {
         self.rank.check();
         OrderedGuard { guard: self.inner.read(), _rank: self.rank.hold() }
     }
 
-    pub(crate) fn write(&self) -> OrderedGuard<RwLockWriteGuard<'_, T>> {
+    pub(crate) fn write(&self) -> OrderedWriteGuard<'_, T> {
         self.rank.check();
         OrderedGuard { guard: self.inner.write(), _rank: self.rank.hold() }
     }

@@ -26,14 +26,14 @@ impl AttributeWriter {
         // The value may describe earlier batches, so it must not become durable without them.
         self.appender.await_waiting()?;
         // Concurrent calls must not add more keys than a stream may have.
-        let guard = self.metadata.lock_purges();
+        let guard = self.metadata.locks.exclusive(stream);
         // Under the lock, so that a cancelled call cannot overwrite the value of a later one.
         Cancellation::check_current()?;
         self.commit(stream, key, value)?;
         drop(guard);
         self.reclaimer.free_control_segments();
         // Even an unchanged value may have been committed by another call that has yet to sync it.
-        flush::sync_all(&self.appender)
+        flush::sync_through(&self.appender, u64::MAX)
     }
 
     /// Stores the name of the stream [`StreamId::named(name)`](StreamId::named).

@@ -31,7 +31,7 @@ pub(crate) fn fork(
     from: LogOffset,
 ) -> Result<LogOffset> {
     appender.await_waiting()?;
-    let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
+    let _guard = metadata.locks.all();
     let has_cursors = metadata.read().slowest_cursor(&target).is_some();
     if source == target || has_cursors || appender.last_assigned_offset(target) > 0 {
         return Err(Error::StreamExists { stream: target.into() });

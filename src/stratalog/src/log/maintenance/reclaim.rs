@@ -117,17 +117,24 @@ impl Reclaimer {
         self.deferred_purges.load(Ordering::SeqCst) > 0
     }
 
-    /// Returns whether a segment may be dead after a purge of `seq_ids`, without examining all of them. A buffered
-    /// log reads none, because its purges must not wait for the disk.
+    /// Returns whether a segment may be dead after a purge of `seq_ids`. This does not read any.
     pub(crate) fn may_free(&self, seq_ids: RangeInclusive<u64>) -> bool {
+        self.any_affected(seq_ids, |_| true)
+    }
+
+    /// Like [`may_free`](Self::may_free), but examines the segments that the purge has affected.
+    pub(crate) fn finds_dead(&self, seq_ids: RangeInclusive<u64>) -> bool {
+        self.any_affected(seq_ids, |segment| self.is_dead(segment).unwrap_or(true))
+    }
+
+    /// Returns whether dead segments may remain from earlier purges, or a sealed one among `seq_ids` `is_dead`.
+    fn any_affected(&self, seq_ids: RangeInclusive<u64>, is_dead: impl Fn(&Segment) -> bool) -> bool {
         let segments = self.store.segments();
         let Some((last, sealed)) = segments.split_last() else { return false };
         let affected =
             sealed.iter().skip(sealed.partition_point(|segment| segment.end_seq() <= *seq_ids.start()));
         let mut affected = affected.take_while(|segment| segment.base() <= *seq_ids.end());
-        self.complete_at.load(Ordering::SeqCst) != last.base()
-            || affected
-                .any(|segment| !self.appender.syncs_each_group() || self.is_dead(segment).unwrap_or(true))
+        self.complete_at.load(Ordering::SeqCst) != last.base() || affected.any(|segment| is_dead(segment))
     }
 
     /// Frees every sealed segment that has no live records, and returns their number.

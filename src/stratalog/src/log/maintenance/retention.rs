@@ -439,7 +439,7 @@ impl RetentionRound<'_> {
             if i > 0 && (self.should_yield)() {
                 return Ok(false);
             }
-            let guard = metadata.lock_purges();
+            let guard = metadata.locks.all();
             let mut dropped = self.dropped;
             let mut controls = Vec::with_capacity(group.len());
             for (stream, upto) in group {

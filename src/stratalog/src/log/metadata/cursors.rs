@@ -6,6 +6,7 @@ use crate::error::{Error, Resource, Result};
 use crate::format::control::{MAX_CURSOR_NAME_BYTES, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::metadata::Metadata;
+use crate::log::metadata::locks::{STRIPES, stripe};
 use crate::sync::atomic::{AtomicU32, Ordering};
 
 /// The maximum number of cursors in a log. All cursors are held in memory.
@@ -67,10 +68,10 @@ pub enum CursorUpdate {
 /// Assigns generations, and holds those of the cursors that do not exist.
 ///
 /// A cursor's own generation is stored in its control records. Missing cursors need no tombstones, because
-/// their generation may change at any time, provided that it never returns to an earlier value. They share a
-/// fixed number of slots, which change on every removal and whenever the log is reopened after a write.
+/// their generation may change at any time, provided that it never returns to an earlier value. The streams of a
+/// [`stripe`] share one, which changes on every removal and whenever the log is reopened after a write.
 ///
-/// Generations change only under the exclusive cursor lock.
+/// Generations change only under the exclusive lock of their stream.
 #[derive(Debug)]
 pub(crate) struct Generations {
     latest: AtomicU32,
@@ -78,32 +79,26 @@ pub(crate) struct Generations {
 }
 
 impl Generations {
-    const SLOTS: usize = 251;
-
     pub(crate) fn new(next_seq: u64) -> Self {
         // Multiplying by 2^32 divided by the golden ratio puts the sessions of a log far apart.
         let first = (next_seq.saturating_sub(1) as u32).wrapping_mul(0x9e37_79b9) & !1;
-        let missing = (0..Self::SLOTS).map(|_| AtomicU32::new(first)).collect();
+        let missing = (0..STRIPES).map(|_| AtomicU32::new(first)).collect();
         Generations { latest: AtomicU32::new(first), missing }
     }
 
     /// Returns the generation with which a cursor of `stream` would be created now.
     pub(crate) fn of_missing(&self, stream: StreamId) -> u32 {
-        self.slot(stream).load(Ordering::SeqCst)
+        self.missing[stripe(stream)].load(Ordering::SeqCst)
     }
 
     /// Changes the generation of the stream's missing cursors. Must precede the removal of any cursor.
     pub(crate) fn renew_missing(&self, stream: StreamId) {
-        self.slot(stream).store(self.next(), Ordering::SeqCst);
+        self.missing[stripe(stream)].store(self.next(), Ordering::SeqCst);
     }
 
     /// Returns an even generation that has not been used yet.
     pub(crate) fn next(&self) -> u32 {
         self.latest.fetch_add(2, Ordering::SeqCst).wrapping_add(2)
-    }
-
-    fn slot(&self, stream: StreamId) -> &AtomicU32 {
-        &self.missing[(u128::from_be_bytes(*stream.as_bytes()) % Self::SLOTS as u128) as usize]
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod changes;
 pub(crate) mod claims;
 pub(crate) mod control_state;
 pub(crate) mod cursors;
+pub(crate) mod locks;
 pub(crate) mod producers;
 pub(crate) mod purge_points;
 pub(crate) mod skipped;
@@ -16,11 +17,11 @@ use crate::error::{Error, Result};
 use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::{Control, Point};
 use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
-use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::lock_order;
 use crate::log::metadata::claims::Claims;
 use crate::log::metadata::control_state::{ControlState, StreamPart};
 use crate::log::metadata::cursors::{BacklogIndex, Generations};
+use crate::log::metadata::locks::StreamLocks;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{OrderedMutex, OrderedRwLock};
 
@@ -61,11 +62,7 @@ pub(crate) struct Metadata {
     control: OrderedRwLock<ControlState>,
     /// Incremented after every purge, so that readers can detect purges without locking.
     purge_epoch: AtomicU64,
-    /// Held while purging and while creating or rolling back a cursor, so that a purge never misses a cursor.
-    purge_lock: OrderedMutex<()>,
-    /// Shared while advancing a cursor and exclusive while changing a generation, so that the check of a
-    /// generation holds until the update has committed.
-    cursor_lock: OrderedRwLock<()>,
+    pub(crate) locks: StreamLocks,
     pub(crate) generations: Generations,
     pub(crate) claims: Claims,
     hints: OrderedRwLock<StreamHints>,
@@ -78,8 +75,7 @@ impl Metadata {
         Metadata {
             purge_epoch: AtomicU64::new(u64::from(control.any_purged())),
             control: OrderedRwLock::new(lock_order::CONTROL_STATE, control),
-            purge_lock: OrderedMutex::new(lock_order::PURGE, ()),
-            cursor_lock: OrderedRwLock::new(lock_order::CURSORS, ()),
+            locks: StreamLocks::new(),
             generations: Generations::new(next_seq),
             claims: Claims::new(),
             hints: OrderedRwLock::new(lock_order::HINTS, hints),
@@ -106,7 +102,6 @@ impl Metadata {
         }
         let mut state = self.control.write();
         controls.iter().for_each(|(_, control)| state.apply(control));
-        // Consumers may advance a cursor after every batch, which must not discard the records they share.
         if controls.iter().any(|(_, control)| !matches!(control, Control::Advance { .. })) {
             // Under the lock, so that a reader that has seen the new state also sees the new epoch.
             self.bump_purge_epoch();
@@ -120,21 +115,6 @@ impl Metadata {
 
     pub(crate) fn bump_purge_epoch(&self) {
         self.purge_epoch.fetch_add(1, Ordering::Release);
-    }
-
-    /// Prevents other threads from purging, and from creating or rolling back cursors.
-    pub(crate) fn lock_purges(&self) -> DeferMutexGuard<'_, ()> {
-        deferred::lock(&self.purge_lock)
-    }
-
-    /// Prevents generations from changing. Must be acquired before [`lock_purges`](Self::lock_purges).
-    pub(crate) fn lock_cursors_shared(&self) -> impl Deref<Target = ()> {
-        deferred::defer_while(self.cursor_lock.read())
-    }
-
-    /// Prevents cursors from moving.
-    pub(crate) fn lock_cursors_exclusive(&self) -> impl Deref<Target = ()> {
-        deferred::defer_while(self.cursor_lock.write())
     }
 
     /// Returns the stream's purge point, which is zero if it has never been purged.

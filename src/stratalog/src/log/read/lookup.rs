@@ -218,6 +218,8 @@ pub(crate) fn log_offset_at(source: &Arc<RecordSource>, stream: StreamId, seq_id
     let mut reader = Reader::for_stream_by_seq(Arc::clone(source), stream, &(seq_id.next()..));
     match reader.peek_position() {
         Ok(Some((_, log_offset))) => Ok(log_offset - 1),
+        // A concurrent purge has passed `seq_id`.
+        Err(Error::Purged { log_offset, .. }) => Ok(log_offset.0),
         Ok(None) | Err(Error::Corrupt(_) | Error::Gone { .. }) => {
             Ok(last_readable(source, stream, |record| record.seq_id <= seq_id)?.log_offset)
         }
@@ -249,12 +251,10 @@ fn last_readable(
 
 /// Returns the control record that purges a stream up to `upto`, or `None` if it is already purged that far.
 pub(crate) fn purge_record(source: &RecordSource, stream: StreamId, upto: Point) -> Result<Option<Control>> {
-    if upto.log_offset <= source.metadata.purge_point(stream).log_offset {
-        return Ok(None);
-    }
     // Use the exact SeqId of the last purged record. With a later one, a cursor at that record would look
     // overrun.
-    let upto =
-        Point { seq: locate(source, stream, upto.log_offset)?.map_or(upto.seq, |found| found.seq()), ..upto };
-    Ok(Some(Control::Purge { stream, upto }))
+    let seq = locate(source, stream, upto.log_offset)?.map_or(upto.seq, |found| found.seq());
+    // This comes second, because a concurrent purge would also keep the record from being found.
+    let is_new = upto.log_offset > source.metadata.purge_point(stream).log_offset;
+    Ok(is_new.then_some(Control::Purge { stream, upto: Point { seq, ..upto } }))
 }
