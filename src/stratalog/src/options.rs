@@ -450,9 +450,9 @@ pub(crate) fn check_range(name: &'static str, value: u64, min: u64, max: u64) ->
 /// how long the machine was off, so each time that the log is opened, it can add at most a quarter of `max_age` to
 /// the age of a record. Records keep their ages in a snapshot and after a restore.
 ///
-/// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so
-/// a log that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of
-/// data.
+/// Sizes are checked once a second and whenever a segment has been filled, and ages 64 times per `max_age`. Files are
+/// removed after a sync, so a log that is written faster than the disk can keep up may exceed its limits by ten seconds'
+/// worth of data.
 ///
 /// # Examples
 ///

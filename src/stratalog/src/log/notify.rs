@@ -11,6 +11,12 @@ use crate::sync::{Condvar, Instant, Mutex};
 /// write amplification.
 const INTERVAL_SIZE_FACTOR: u64 = 8;
 
+/// Two early checkpoints are worthwhile if they let the log reclaim this multiple of their size.
+const RECLAIM_SIZE_FACTOR: u64 = 32;
+
+/// Up to this size, a checkpoint costs little more than its syncs.
+const SMALL_CHECKPOINT_BYTES: u64 = 64 << 10;
+
 /// The minimum time between two updates of the witness file. A durable record waits at most twice as long.
 pub(crate) const WITNESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -164,7 +170,8 @@ impl Signals {
 pub(crate) struct CheckpointTrigger {
     min_interval: u64,
     bytes: AtomicU64,
-    interval: AtomicU64,
+    /// The size of the last checkpoint.
+    size: AtomicU64,
 }
 
 impl CheckpointTrigger {
@@ -174,7 +181,7 @@ impl CheckpointTrigger {
         CheckpointTrigger {
             min_interval: checkpoint_bytes,
             bytes: AtomicU64::new(scanned_bytes),
-            interval: AtomicU64::new(checkpoint_bytes),
+            size: AtomicU64::new(0),
         }
     }
 
@@ -182,20 +189,25 @@ impl CheckpointTrigger {
         self.bytes.load(Ordering::Relaxed)
     }
 
+    fn interval(&self) -> u64 {
+        self.min_interval.max(self.size.load(Ordering::Relaxed).saturating_mul(INTERVAL_SIZE_FACTOR))
+    }
+
     pub(crate) fn is_due(&self) -> bool {
-        self.bytes() >= self.interval.load(Ordering::Relaxed)
+        self.bytes() >= self.interval()
     }
 
     /// Returns `true` if reclaiming `freed_bytes` bytes justifies two early checkpoints. Small checkpoints
     /// are always worthwhile.
     pub(crate) fn is_worthwhile(&self, freed_bytes: u64) -> bool {
-        let interval = self.interval.load(Ordering::Relaxed);
-        interval == self.min_interval || freed_bytes / 4 >= interval
+        let size = self.size.load(Ordering::Relaxed);
+        let is_small = size <= SMALL_CHECKPOINT_BYTES && self.interval() == self.min_interval;
+        is_small || freed_bytes / RECLAIM_SIZE_FACTOR >= size
     }
 
     /// Counts appended bytes and returns `true` if a checkpoint is due.
     pub(crate) fn add(&self, bytes: u64) -> bool {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.interval.load(Ordering::Relaxed)
+        self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.interval()
     }
 
     /// Resets the trigger at the start of a checkpoint, and returns the bytes that it had counted.
@@ -205,7 +217,6 @@ impl CheckpointTrigger {
 
     /// Adjusts the interval after a checkpoint of `size` bytes has been written.
     pub(crate) fn finish(&self, size: u64) {
-        self.interval
-            .store(self.min_interval.max(size.saturating_mul(INTERVAL_SIZE_FACTOR)), Ordering::Relaxed);
+        self.size.store(size, Ordering::Relaxed);
     }
 }

@@ -12,9 +12,9 @@ use crate::log::recovery::checkpoints;
 use crate::log::recovery::listing::{self, DirectoryListing};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
-use crate::segment::Segment;
 use crate::segment::names::{self, FileKind};
 use crate::segment::scan::BadBlocks;
+use crate::segment::{Batches, Segment};
 use crate::storage::{self, Space, Storage, file_ops};
 
 pub use crate::log::maintenance::compaction::{CompactReport, CompactionStats};
@@ -327,7 +327,7 @@ fn segment_stats(store: &SegmentStore, metadata: &Metadata, segment: &Segment) -
     let open = segment.open_uncached()?;
     let file_bytes = file_ops::size_by_name(store.storage(), segment.name())?;
     let used_bytes = open.end().map_or_else(|| open.data_end(), |end| Ok(end.position))?.min(file_bytes);
-    let usage = open.usage(|stream| metadata.read().live_ranges(stream))?;
+    let usage = Batches::of(&open)?.usage(|stream| metadata.read().live_ranges(stream))?;
     let control_state = metadata.read();
     let pinned_by = usage.pinned_by.map(|stream| SegmentPin {
         stream,
@@ -359,7 +359,7 @@ pub(crate) fn stream_sizes(
         let mut sizes = BTreeMap::new();
         for segment in store.segments().iter().filter(|segment| !segment.is_empty()) {
             let live_ranges = |stream: &StreamId| metadata.read().live_ranges(stream);
-            let batches = segment.open_uncached().and_then(|open| open.live_batches(live_ranges));
+            let batches = segment.open_uncached().and_then(|open| Batches::of(&open)?.live(live_ranges));
             if batches.as_ref().is_err_and(Error::is_not_found) && source.is_replaced(segment)? {
                 continue 'restart;
             }

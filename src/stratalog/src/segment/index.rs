@@ -33,6 +33,15 @@ impl SegmentIndex {
         }
     }
 
+    /// Returns the position after the last indexed frame.
+    pub(super) fn data_end(&self) -> u64 {
+        match self {
+            SegmentIndex::Unloaded => DATA_START,
+            SegmentIndex::Stored(index) => index.identity.data_end,
+            SegmentIndex::Built(built) => built.next_position,
+        }
+    }
+
     /// Returns the frames of `stream`.
     #[inline]
     pub(super) fn run(&self, stream: &StreamId) -> Option<Run<Entries<'_>>> {

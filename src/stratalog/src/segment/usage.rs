@@ -9,7 +9,6 @@ use super::Segment;
 use crate::error::Result;
 use crate::format::control::Point;
 use crate::format::frame::FrameHeader;
-use crate::format::index::{IndexEntry, Run};
 use crate::ids::StreamId;
 
 /// The live records among those stored in one stream's frames.
@@ -81,37 +80,13 @@ impl InheritedRange {
     }
 }
 
-/// Index data from which most batch sizes can be derived without reading frames.
-#[derive(Debug)]
-pub(crate) struct BatchSizes {
-    /// The batches of each stream.
-    pub(crate) runs: Vec<Run>,
-    /// The index by SeqId, which lists every batch except some that follow a very small one.
-    pub(super) entries: Vec<IndexEntry>,
-}
-
-impl BatchSizes {
-    /// Returns the size of a batch of `records` records if the index alone determines it.
-    ///
-    /// The distance to the next entry may include other batches and control records. Those consume SeqIds, so
-    /// the distance is the batch's size only if the SeqIds differ by exactly its number of records.
-    pub(super) fn indexed_bytes(&self, entry: IndexEntry, records: u64) -> Option<u64> {
-        let i = self.entries.binary_search_by_key(&entry.position(), |entry| entry.position()).ok()?;
-        let current = self.entries.get(i)?;
-        let next = self.entries.get(i + 1)?;
-        next.position()
-            .checked_sub(current.position())
-            .filter(|_| next.delta.checked_sub(current.delta) == Some(records))
-    }
-}
-
 /// A batch with at least one record that a stream or one of its forks can still read.
 #[derive(Debug)]
 pub(crate) struct LiveBatch {
     pub(crate) stream: StreamId,
     /// The log offset of the first record that the stream or one of its forks can read.
     pub(crate) first_live: u64,
-    pub(crate) entry: IndexEntry,
+    pub(crate) position: u64,
     /// Size on disk, excluding purged records.
     pub(crate) bytes: u64,
 }
@@ -132,8 +107,18 @@ pub(crate) struct SegmentUsage {
     pub(crate) any_dead: bool,
     /// Live bytes of streams whose purge point is inside this segment. Upcoming purges will free them.
     pub(crate) draining_bytes: u64,
-    /// A lower bound on the size of control frames. A control frame after a live batch also counts as live.
+    /// A low estimate of the control frames that `live_bytes` includes, because they follow a live batch.
     pub(crate) control_bytes: u64,
+}
+
+impl SegmentUsage {
+    /// Adds to the [`live_extents`](Self::live_extents), which must all precede `extent`.
+    pub(super) fn add_live_extent(&mut self, extent: Range<u64>) {
+        match self.live_extents.last_mut().filter(|last| last.end == extent.start) {
+            Some(last) => last.end = extent.end,
+            None => self.live_extents.push(extent),
+        }
+    }
 }
 
 /// The progress of [`Segment::is_dead`], saved between calls.
@@ -183,12 +168,12 @@ impl LivenessCheck {
 pub(super) struct RunExtent {
     stream: StreamId,
     first_log_offset: u64,
-    last_batch: IndexEntry,
+    last_batch: u64,
     last: Point,
 }
 
 impl RunExtent {
-    pub(super) fn new(stream: StreamId, first_log_offset: u64, last_batch: IndexEntry) -> Self {
+    pub(super) fn new(stream: StreamId, first_log_offset: u64, last_batch: u64) -> Self {
         RunExtent { stream, first_log_offset, last_batch, last: Point::default() }
     }
 

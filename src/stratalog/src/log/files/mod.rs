@@ -85,8 +85,10 @@ impl SegmentStore {
 
     /// Returns a file of `capacity` bytes for the next segment, unless it would use reserved space.
     pub(crate) fn allocate_for_appends(&self, slot: &mut SpareSlot<'_>, capacity: u64) -> Result<SpareFile> {
-        self.allocator.check_space(slot, self.storage(), &self.reserve, &self.segments(), capacity)?;
-        self.allocator.allocate(slot, self.storage(), capacity)
+        let has_space =
+            self.allocator.check_space(slot, self.storage(), &self.reserve, &self.segments(), capacity);
+        let file = has_space.and_then(|()| self.allocator.allocate(slot, self.storage(), capacity));
+        file.map_err(|error| self.reserve.advise(error))
     }
 }
 

@@ -60,6 +60,8 @@ pub(crate) struct SpaceReserve {
     reclaim_requested: AtomicBool,
     /// Set when a control-only segment is started, since its predecessor can then be freed.
     control_segment_started: AtomicBool,
+    /// Whether the log may hold purged records that are not worth an automatic compaction.
+    has_garbage: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -85,6 +87,7 @@ impl SpaceReserve {
             file: Mutex::default(),
             reclaim_requested: AtomicBool::new(false),
             control_segment_started: AtomicBool::new(false),
+            has_garbage: AtomicBool::new(false),
         }
     }
 
@@ -280,8 +283,18 @@ impl SpaceReserve {
         bytes + 2 * MIN_SEGMENT_BYTES <= self.available().saturating_add(file.bytes)
     }
 
-    fn available(&self) -> u64 {
+    /// Returns the free space on the volume, or `u64::MAX` if that is unknown.
+    pub(crate) fn available(&self) -> u64 {
         self.volume_bytes.and_then(|_| self.storage.space()).map_or(u64::MAX, |space| space.available_bytes)
+    }
+
+    pub(crate) fn set_has_garbage(&self, has_garbage: bool) {
+        self.has_garbage.store(has_garbage, Ordering::Relaxed);
+    }
+
+    /// Adds the advice to compact the log if `error` reports a full volume, and that may help.
+    pub(crate) fn advise(&self, error: Error) -> Error {
+        if self.has_garbage.load(Ordering::Relaxed) { error.advising_compaction() } else { error }
     }
 
     pub(crate) fn request_reclaim(&self) {

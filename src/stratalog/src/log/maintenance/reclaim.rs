@@ -34,6 +34,9 @@ use crate::sync::{Instant, OrderedMutex};
 /// Deferred purges within this time share one search for dead segments.
 const DEFERRAL: Duration = Duration::from_millis(20);
 
+/// On a nearly full volume, one byte of garbage is tolerated for this many free ones.
+const FREE_BYTES_PER_TOLERATED: u64 = 64;
+
 /// Frees segments that have no live records and removes their files.
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
@@ -73,6 +76,21 @@ impl Reclaimer {
     /// Returns whether the volume is full or nearly so.
     pub(crate) fn is_urgent(&self) -> bool {
         self.appender.is_volume_full() || self.store.reserve.is_low()
+    }
+
+    /// Returns the amount of garbage that can wait although space is short, because it is small beside the free space.
+    pub(crate) fn tolerated_garbage(&self) -> u64 {
+        if self.appender.is_volume_full() {
+            0
+        } else {
+            self.store.reserve.available() / FREE_BYTES_PER_TOLERATED
+        }
+    }
+
+    /// Returns whether reclaiming `bytes` justifies the two checkpoints that it takes, which many streams make large.
+    pub(crate) fn is_worth_checkpoints(&self, bytes: u64) -> bool {
+        self.appender.signals.checkpoint.is_worthwhile(bytes)
+            || self.is_urgent() && bytes >= self.tolerated_garbage()
     }
 
     /// Frees the segments that cursor updates leave on a full volume, before they exhaust the reserved disk
@@ -140,8 +158,7 @@ impl Reclaimer {
     /// Frees every sealed segment that has no live records, and returns their number.
     pub(crate) fn free_dead_segments(&self) -> Result<u64> {
         // Cursor updates leave dead segments even if nothing was ever purged.
-        let is_urgent = self.is_urgent();
-        if !is_urgent && !self.metadata.read().any_purged() {
+        if !self.is_urgent() && !self.metadata.read().any_purged() {
             return Ok(0);
         }
         let mut pending = deferred::lock(&self.pending_removals);
@@ -149,12 +166,11 @@ impl Reclaimer {
         let (last_base, _) = self.store.segments.end();
         self.complete_at.store(0, Ordering::SeqCst);
         let mut dead = self.dead_segments()?;
-        // Large checkpoints are only written early if that frees enough space.
         let bytes =
             |segment: &Arc<Segment>| segment.end().map_or(self.options.segment_bytes, |end| end.position);
-        let should_checkpoint =
-            is_urgent || self.appender.signals.checkpoint.is_worthwhile(dead.iter().map(bytes).sum());
-        if should_checkpoint && let Some(last) = dead.last() {
+        if let Some(last) = dead.last()
+            && self.is_worth_checkpoints(dead.iter().map(bytes).sum())
+        {
             self.checkpointer.advance_past(last.base())?;
         }
         let scan_base = self.checkpointer.min_scan_base();

@@ -15,7 +15,9 @@ pub(crate) fn check_writable(appender: &Appender) -> Result<()> {
     let capacity = if was_rejected { appender.options.segment_bytes } else { MIN_SEGMENT_BYTES };
     let store = &*appender.store;
     let mut slot = store.allocator.lock_spare();
-    store.allocator.check_space(&mut slot, store.storage(), &store.reserve, &store.segments(), capacity)
+    let result =
+        store.allocator.check_space(&mut slot, store.storage(), &store.reserve, &store.segments(), capacity);
+    result.map_err(|error| store.reserve.advise(error))
 }
 
 /// Accepts appends again after the volume was full, if a segment for a frame of `bytes` can be allocated.

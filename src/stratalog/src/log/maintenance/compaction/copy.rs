@@ -17,7 +17,7 @@ use crate::ids::StreamId;
 use crate::log::files::segment_writer::SegmentWriter;
 use crate::log::recovery::scan::out_of_order;
 use crate::segment::scan::{BadBlocks, FrameCursor, read_header};
-use crate::segment::{LiveRanges, LogFiles, Segment, check_identity};
+use crate::segment::{Batches, LiveRanges, LogFiles, Segment, check_identity};
 use crate::storage::atomic_file::AtomicFile;
 use crate::storage::file_ops;
 
@@ -46,7 +46,9 @@ impl RecordFilter<'_> {
         if open.header.rewritten || open.has_unindexed_frames()? {
             return Ok(None);
         }
-        Ok(Some(open.usage(|stream| live_ranges.get(stream).cloned().unwrap_or_default())?.live_extents))
+        let usage =
+            Batches::of(&open)?.usage(|stream| live_ranges.get(stream).cloned().unwrap_or_default())?;
+        Ok(Some(usage.live_extents))
     }
 
     /// Returns `true` if the frame's record at `index` should be copied.

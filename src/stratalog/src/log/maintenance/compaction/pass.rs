@@ -11,7 +11,9 @@ use crate::log::maintenance::compaction::copy::{RecordFilter, SegmentRange};
 use crate::log::maintenance::compaction::picker::{
     self, Candidate, MERGE_FANOUT, SMALL_SEGMENT_BYTES, file_bytes, live_bytes, wasted_bytes,
 };
-use crate::log::maintenance::compaction::{CompactReport, Compactor, CompactorState};
+use crate::log::maintenance::compaction::{
+    CompactReport, Compactor, CompactorState, LOW_SPACE_GARBAGE_BYTES,
+};
 use crate::options::CompactOptions;
 use crate::segment::{LiveRanges, Segment, names};
 use crate::sync::atomic::Ordering;
@@ -177,7 +179,7 @@ impl<'a> Pass<'a> {
     }
 
     fn is_worth_checkpoints(&self, freed_bytes: u64) -> bool {
-        self.is_forced || self.compactor.appender.signals.checkpoint.is_worthwhile(freed_bytes)
+        self.scope == Scope::All || self.compactor.reclaimer.is_worth_checkpoints(freed_bytes)
     }
 
     /// Frees the segments that have no live records.
@@ -193,6 +195,9 @@ impl<'a> Pass<'a> {
         let mut state = self.lock()?;
         let candidates = self.examine(&mut state)?;
         let groups = self.pick(candidates);
+        if self.thresholds.is_some() {
+            self.note_remaining_garbage(&state, &groups);
+        }
         let Some(last_base) = groups.iter().flatten().map(|segment| segment.range.base).max() else {
             return Ok(Plan::default());
         };
@@ -209,6 +214,14 @@ impl<'a> Pass<'a> {
         }
         appender.check_running()?;
         Ok(Plan { groups, live_ranges })
+    }
+
+    /// Records whether purged records will remain after the rewrite of `groups`, for the error of a full volume.
+    fn note_remaining_garbage(&self, state: &CompactorState, groups: &[Vec<Candidate>]) {
+        let found: u64 = state.analyzed.values().map(Candidate::purged_bytes).sum();
+        let picked: u64 = groups.iter().flatten().map(Candidate::purged_bytes).sum();
+        let remains = self.has_postponed || found >= picked + LOW_SPACE_GARBAGE_BYTES;
+        self.compactor.store.reserve.set_has_garbage(remains);
     }
 
     /// Returns the space usage of the sealed segments that are intact and have been examined, in order.
