@@ -5,6 +5,7 @@
 
 mod appends;
 mod job;
+mod limits;
 mod queue;
 
 use std::path::{Path, PathBuf};
@@ -44,6 +45,7 @@ enum Workload {
     Queue(queue::Args),
     Job(job::Args),
     Appends(appends::Args),
+    Limits(limits::Args),
     #[command(hide = true)]
     Follow,
 }
@@ -87,6 +89,7 @@ fn main() -> Result<()> {
         Workload::Queue(args) => queue::run(&log, &args),
         Workload::Job(args) => job::run(&log, &args),
         Workload::Appends(args) => appends::run(&log, &args),
+        Workload::Limits(args) => limits::run(&log, &args),
         Workload::Follow => queue::follow(&log.dir),
     }
 }

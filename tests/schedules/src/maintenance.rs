@@ -1,6 +1,6 @@
 //! Checkpoints, cursor updates and purges during concurrent appends and reads.
 
-use stratalog::{Batch, Error, SeqId};
+use stratalog::{Batch, Delivery, Error, Log, Retention, SeqId, Start, SubscribeOptions};
 
 use crate::harness::{
     batch, explore, join_all, new_log, open, options, payload, read_all, spawn_checked_producer, spawn_with,
@@ -83,6 +83,53 @@ fn purge_never_passes_concurrently_rolled_back_cursor() {
         for cursor in log.stream(stream(1)).cursors() {
             assert!(purged <= cursor.seq_id, "the purge point {purged} is past {cursor:?}");
         }
+        log.close().unwrap();
+    });
+}
+
+/// Runs `purge` on three records while a cursor is created after the first, and another stream is purged.
+fn race_with_new_cursor(purge: fn(&Log)) {
+    explore(move || {
+        let (_disk, log) = new_log();
+        (0..3).for_each(|n| _ = log.stream(stream(1)).append(&batch(0, n)).unwrap());
+        let other = log.stream(stream(2)).append(&batch(1, 0)).unwrap().first_seq_id;
+        log.stream(stream(1)).cursor("a").open().unwrap();
+        log.stream(stream(1)).cursor("a").advance(SeqId(2)).unwrap();
+        let create_cursor = spawn_with(&log, |log| {
+            let result = log.stream(stream(1)).cursor("b").advance(SeqId(1));
+            assert!(matches!(result, Ok(_) | Err(Error::Purged { .. })), "{result:?}");
+        });
+        let purge_other = spawn_with(&log, move |log| _ = log.stream(stream(2)).purge(other).unwrap());
+        purge(&log);
+        join_all([create_cursor, purge_other]);
+        assert_eq!(log.admin().overrun_cursors(), []);
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn subscription_never_purges_past_a_cursor_that_is_being_created() {
+    race_with_new_cursor(|log| {
+        let options =
+            SubscribeOptions::new().start(Start::cursor("a")).purge(true).delivery(Delivery::Inline);
+        drop(log.stream(stream(1)).subscribe(options, |_| Ok(())).unwrap());
+    });
+}
+
+#[test]
+fn retention_never_purges_past_a_cursor_that_is_being_created() {
+    race_with_new_cursor(|log| _ = log.apply_retention(&Retention::new().max_log_bytes(1), None).unwrap());
+}
+
+#[test]
+fn concurrent_purges_of_a_stream_end_at_the_later_record() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        (0..3).for_each(|n| _ = log.stream(stream(1)).append(&batch(0, n)).unwrap());
+        let purge = |seq| spawn_with(&log, move |log| _ = log.stream(stream(1)).purge(SeqId(seq)).unwrap());
+        join_all([1, 2].map(purge));
+        let purged = log.stream(stream(1)).purge_point().unwrap();
+        assert_eq!((purged.seq_id.0, purged.log_offset.0), (2, 2));
         log.close().unwrap();
     });
 }

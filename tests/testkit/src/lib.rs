@@ -12,6 +12,7 @@ pub mod frozen;
 pub mod many_segments;
 pub mod pull;
 pub mod records;
+pub mod shared_syncs;
 #[cfg(unix)]
 pub mod unprivileged;
 pub mod wrapped;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Parser;
 use rustix::time::{ClockId, clock_gettime};
-use stratalog::Options;
+use stratalog::{Log, Options, Start, SubscribeOptions};
 
 /// The batch that the queue receives each second.
 const BATCH: [[u8; 1_000]; 10] = [[7; 1_000]; 10];
@@ -68,6 +68,14 @@ fn measure_log(args: &Args, name: &str, segments: u32, purges: bool) -> Result<(
     })
 }
 
+fn measure_subscription(args: &Args, name: &str, purge: bool) -> Result<()> {
+    let dir = tempfile::tempdir_in(&args.dir)?;
+    let queue = Log::open(&dir)?.stream("queue");
+    let options = SubscribeOptions::new().start(Start::cursor("consumer")).purge(purge);
+    let _subscription = queue.subscribe(options, |_| Ok(()))?;
+    measure(args, name, || Ok(queue.append(BATCH).map(drop)?))
+}
+
 fn measure_sqlite(args: &Args) -> Result<()> {
     let dir = tempfile::tempdir_in(&args.dir)?;
     let mut connection = rusqlite::Connection::open(dir.path().join("queue.db"))?;
@@ -91,6 +99,8 @@ fn main() -> Result<()> {
     println!("| Per second | KB written | Flushes | CPU, ms |\n|---|--:|--:|--:|");
     measure_log(&args, "stratalog, never purged", 0, false)?;
     measure_log(&args, "stratalog", 0, true)?;
+    measure_subscription(&args, "stratalog, a subscription with a cursor", false)?;
+    measure_subscription(&args, "stratalog, a subscription with `purge(true)`", true)?;
     measure_log(&args, "stratalog, beside 20 segments", 20, true)?;
     measure_log(&args, "stratalog, beside 2,000 segments", 2_000, true)?;
     measure_sqlite(&args)

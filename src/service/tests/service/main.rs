@@ -29,6 +29,7 @@ mod readiness;
 mod restores;
 mod retries;
 mod secrets;
+mod shared_syncs;
 mod shutdown;
 mod soak;
 mod support;

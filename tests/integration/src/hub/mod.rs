@@ -12,6 +12,7 @@ mod linger;
 mod maintenance;
 mod options;
 mod pull;
+mod purges;
 mod ranges;
 mod sharing;
 mod status;

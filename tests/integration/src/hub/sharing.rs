@@ -67,6 +67,26 @@ fn records_are_read_once_and_released_although_a_consumer_stalls() {
 }
 
 #[test]
+fn purges_do_not_keep_consumers_from_sharing() {
+    let log = open(&buffered_options().read_mode(ReadMode::Positioned), &MemoryStorage::new());
+    let mut pulls = caught_up_pulls(&log, CONSUMERS);
+    // Shared records may expire during any one attempt.
+    wait_until("all consumers get the same buffer", || {
+        let consumed = log.committed();
+        log.stream(stream(1)).append(batch(1, 1, 100)).unwrap();
+        let consume = |pull: &mut Pull| {
+            let record = poll(pull).unwrap().remove(0);
+            log.stream(stream(1)).purge(consumed).unwrap();
+            let other = log.stream(stream(2));
+            other.purge(other.append(["record"]).unwrap().first_seq_id).unwrap();
+            record.payload
+        };
+        let payloads: Vec<_> = pulls.iter_mut().map(consume).collect();
+        payloads.iter().map(|payload| payload.as_ptr()).collect::<HashSet<_>>().len() == 1
+    });
+}
+
+#[test]
 fn small_batches_do_not_read_far_ahead() {
     let storage = Arc::new(FaultyStorage::default());
     let options = buffered_options().segment_bytes(8 << 20).checkpoint_bytes(8 << 20);

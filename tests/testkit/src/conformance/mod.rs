@@ -308,6 +308,9 @@ cases! { $
         purge_log_without_cursors_drops_nothing
         purge_log_stops_at_slowest_cursor
         cursor_blocks_purge
+        subscriptions_purge_quiet_collections
+        subscription_purges_once_a_slower_cursor_has_moved
+        subscription_purges_what_was_consumed_before_it_started
         subscribing_before_purge_point_fails
         purge_stops_lagging_subscription
         purge_does_not_affect_other_collections

@@ -1,10 +1,11 @@
 //! Purging and deleting collections.
 
 use stratalog::ingest::Error;
-use stratalog::{Error as LogError, LogOffset, PurgePoint, SeqId, StreamId, SubscribeOptions};
+use stratalog::{Error as LogError, LogOffset, PurgePoint, SeqId, Start, StreamId, SubscribeOptions};
 
 use super::support::*;
 use super::{Backend, TestResult};
+use crate::wait_until;
 
 pub(super) fn purge_log_without_cursors_drops_nothing(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
@@ -41,6 +42,45 @@ pub(super) fn cursor_blocks_purge(ingest: &Client) -> TestResult {
     assert_eq!(ingest.read(1)?.len(), 10);
     assert_eq!(ingest.purge_upto(collection(1), at[4])?, PurgePoint::new(at[4], LogOffset(4)));
     assert_eq!(ingest.read_after(1, at[4])?.len(), 6);
+    Ok(())
+}
+
+fn purging() -> SubscribeOptions {
+    SubscribeOptions::new().start(Start::cursor("indexer")).purge(true)
+}
+
+fn wait_until_empty(ingest: &Client, n: u64) {
+    let collection = ingest.collection(collection(n));
+    wait_until("the records are purged", || collection.log_offsets().is_ok_and(|offsets| offsets.is_empty()));
+}
+
+pub(super) fn subscriptions_purge_quiet_collections(ingest: &Client) -> TestResult {
+    for n in 1..=5 {
+        let subscription = ingest.collection(collection(n)).subscribe(purging(), |_| Ok(()))?;
+        ingest.submit(n, 0..3)?;
+        subscription.wait_for(ingest.newest(n)?, None)?;
+        assert_eq!(ingest.collection(collection(n)).log_offsets()?, LogOffset(4)..LogOffset(4));
+    }
+    Ok(())
+}
+
+pub(super) fn subscription_purges_once_a_slower_cursor_has_moved(ingest: &Client) -> TestResult {
+    let at = ingest.fill(1, 10)?;
+    ingest.advance_cursor(collection(1), "slow", at[4])?;
+    let subscription = ingest.collection(collection(1)).subscribe(purging(), |_| Ok(()))?;
+    subscription.wait_for(at[10], None)?;
+    assert_eq!(seq_ids(&ingest.read_after(1, at[4])?), at[5..=10]);
+    ingest.advance_cursor(collection(1), "slow", at[10])?;
+    wait_until_empty(ingest, 1);
+    assert_eq!(subscription.status().failures, 0);
+    Ok(())
+}
+
+pub(super) fn subscription_purges_what_was_consumed_before_it_started(ingest: &Client) -> TestResult {
+    let at = ingest.fill(1, 10)?;
+    ingest.advance_cursor(collection(1), "indexer", at[10])?;
+    let _subscription = ingest.collection(collection(1)).subscribe(purging(), |_| Ok(()))?;
+    wait_until_empty(ingest, 1);
     Ok(())
 }
 
