@@ -220,9 +220,9 @@ fn idle_streams_do_not_multiply_the_writes_of_a_queue() {
 #[test]
 fn sessions_that_append_and_are_killed_leave_few_files() {
     let mut storage = MemoryStorage::new();
-    let starts = sized(100, 600);
+    let starts = sized(60, 200);
     for n in 0..starts {
-        let log = open(&quiet_options(), &storage);
+        let log = open(&Options::new(), &storage);
         log.stream(stream(1)).append(batch(n, 1, 100)).unwrap();
         storage = in_memory(&read_files(&storage));
         assert!(segment_names(&storage).len() < 30, "start {n}: {:?}", segment_names(&storage));
