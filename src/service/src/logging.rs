@@ -1,5 +1,6 @@
 //! Sets up the daemon's `tracing` subscriber.
 
+use std::collections::HashMap;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -7,13 +8,18 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fmt, panic, thread};
 
 use metrics::counter;
+use parking_lot::Mutex;
 use stratalog_service::config::LogFormat;
-use tracing::{Event, Level, error};
-use tracing_subscriber::Registry;
+use tracing::callsite::Identifier;
+use tracing::{Event, Level, Subscriber, error, warn};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _, MakeWriter};
+use tracing_subscriber::layer::Context;
 use tracing_subscriber::prelude::*;
+use tracing_subscriber::{Layer, Registry};
+
+use crate::throttle::Throttle;
 
 /// The messages that may wait for one stream. Later ones are dropped.
 const MAX_QUEUED_MESSAGES: usize = 4_096;
@@ -63,7 +69,25 @@ fn install(
     };
     // Events from dependencies are excluded because they are not redacted.
     let filter = Targets::new().with_target("stratalog", if verbose { Level::DEBUG } else { Level::INFO });
-    let _ = tracing_subscriber::registry().with(layer).with(filter).try_init();
+    let _ = tracing_subscriber::registry().with(layer).with(filter).with(ErrorThrottle::default()).try_init();
+}
+
+/// Limits the rate of each error message, including the library's. While a disk is full or damaged, every request can
+/// cause one.
+#[derive(Default)]
+struct ErrorThrottle(Mutex<HashMap<Identifier, Throttle>>);
+
+impl<S: Subscriber> Layer<S> for ErrorThrottle {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        if *event.metadata().level() != Level::ERROR {
+            return true;
+        }
+        let admitted = self.0.lock().entry(event.metadata().callsite()).or_default().admit();
+        if let Some(suppressed @ 1..) = admitted {
+            warn!(suppressed, "errors like the next one were too frequent to log");
+        }
+        admitted.is_some()
+    }
 }
 
 /// Passes each message to a thread that writes it.

@@ -3,6 +3,7 @@
 mod commands;
 mod logging;
 mod process;
+mod throttle;
 
 use std::fs::DirEntry;
 use std::io::{self, Write as _};

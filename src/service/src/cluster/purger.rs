@@ -180,8 +180,11 @@ pub(super) fn report_deleted(reconciler: &Reconciler, id: StreamId) -> Result<()
         // Records that were pushed in the meantime stay, and are still Chroma's.
         return if ingest.admin().delete_if_empty(id)? { Ok(()) } else { markers.cancel_deletion(ingest) };
     }
-    if pending.is_none() {
-        info!("Chroma reported collection {id} as deleted");
+    // Any use of the collection cancels a report, so a client can repeat this at will.
+    if pending.is_none()
+        && let Some(suppressed) = reconciler.deletion_reports.admit()
+    {
+        info!(suppressed, "Chroma reported collection {id} as deleted");
     }
     markers.set_deletion(ingest, Deletion { end: range.end, first_reported, last_reported: now })
 }

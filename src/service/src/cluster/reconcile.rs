@@ -33,6 +33,7 @@ use super::timers::{self, Timers};
 use crate::chroma::Collection;
 use crate::error::{RpcError, RpcResult};
 use crate::state::State;
+use crate::throttle::Throttle;
 
 const MAX_ATTEMPTS: usize = 8;
 /// The time without pushes or queries after which a collection may have to be checked again.
@@ -76,13 +77,20 @@ pub(super) struct Reconciler {
     pub(super) state: Arc<State>,
     pub(super) checked: Checked,
     pub(super) timers: Timers,
+    pub(super) deletion_reports: Throttle,
     sysdb: Option<SysDb>,
 }
 
 impl Reconciler {
     pub(super) fn new(state: Arc<State>, sysdb: Option<SysDb>) -> Self {
         let timers = Timers::new(state.ingest.clone(), state.config.retention.compacted());
-        Reconciler { state, checked: Checked::default(), timers, sysdb }
+        Reconciler {
+            state,
+            checked: Checked::default(),
+            timers,
+            deletion_reports: Throttle::default(),
+            sysdb,
+        }
     }
 
     /// Returns the system database, without which Chroma's API is not served.

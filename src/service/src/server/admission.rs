@@ -44,11 +44,13 @@ pub(super) struct Admission {
 
 pub(super) async fn handle(
     admission: extract::State<Arc<Admission>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
-    let call =
-        async { CALL.scope((deadline(&request), epoch(&request)?), admission.0.run(request, next)).await };
+    let call = async {
+        let call = Arc::new(admission.0.admit(&mut request)?);
+        CALL.scope((deadline(&request), epoch(&request)?), call.run(request, next)).await
+    };
     call.await.unwrap_or_else(Status::into_http)
 }
 
@@ -99,21 +101,6 @@ impl Admission {
         Arc::new(Admission { state, peers, methods, credentials, warnings: Throttle::default() })
     }
 
-    async fn run(self: Arc<Self>, mut request: Request, next: Next) -> Result<Response, Status> {
-        let gauge = self.state.metrics.track_request();
-        let call = Arc::new(self.admit(&mut request)?);
-        if let Some(value) = request.headers().get(LAST_APPEND_HEADER) {
-            let path = request.uri().path();
-            check_last_append(&call.admission.state, path, value.to_str().unwrap_or_default()).await?;
-        }
-        let request = RequestBody::limit(request, Arc::clone(&call)).await?;
-        call.resources.set_slot(call.method.acquire_slot().await?);
-        let timeout = if call.method.role == Some(Role::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
-        let response = time::timeout(timeout, call.resources.clone().scope(next.run(request))).await;
-        let response = response.map_err(|_| Status::deadline_exceeded("timed out waiting for the log"))?;
-        Ok(ResponseBody::limit(response, call, gauge))
-    }
-
     /// Decides from the headers whether a call may proceed, and adds its [`Role`] to the extensions.
     fn admit(self: Arc<Self>, request: &mut Request) -> Result<Call, Status> {
         let peer: &Arc<Peer> = request.extensions().get().ok_or_else(|| internal("unknown connection"))?;
@@ -159,6 +146,20 @@ pub(super) struct Call {
 }
 
 impl Call {
+    async fn run(self: Arc<Self>, request: Request, next: Next) -> Result<Response, Status> {
+        let state = &self.admission.state;
+        let gauge = state.metrics.track_request();
+        if let Some(value) = request.headers().get(LAST_APPEND_HEADER) {
+            check_last_append(state, request.uri().path(), value.to_str().unwrap_or_default()).await?;
+        }
+        let request = RequestBody::limit(request, Arc::clone(&self)).await?;
+        self.resources.set_slot(self.method.acquire_slot().await?);
+        let timeout = if self.method.role == Some(Role::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
+        let response = time::timeout(timeout, self.resources.clone().scope(next.run(request))).await;
+        let response = response.map_err(|_| Status::deadline_exceeded("timed out waiting for the log"))?;
+        Ok(ResponseBody::limit(response, self, gauge))
+    }
+
     pub(super) fn budget(&self) -> &Budget {
         &self.admission.state.budget
     }

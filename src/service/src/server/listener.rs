@@ -72,7 +72,7 @@ impl Listener {
     ) -> Result<(), transport::Error> {
         let state = Arc::clone(&self.state);
         let peers = Peers::new(state.clone(), grpc_capacity(&state.config));
-        let admission = Admission::new(state.clone(), peers.clone(), methods, credentials.clone());
+        let admission = Admission::new(state.clone(), peers.clone(), methods.clone(), credentials.clone());
         // The connection limit bounds the channel.
         let (tx, rx) = mpsc::unbounded_channel();
         tokio::spawn(self.accept(peers, move |stream, registration| {
@@ -98,7 +98,7 @@ impl Listener {
         let router = routes
             .into_axum_router()
             .layer(from_fn_with_state(admission, admission::handle))
-            .layer(from_fn_with_state((state.metrics.clone(), traces), instrument))
+            .layer(from_fn_with_state((state.metrics.clone(), methods, traces), instrument))
             .with_state::<()>(());
         let streams = state.config.limits.max_concurrent_requests;
         transport::Server::builder()

@@ -22,7 +22,7 @@ const MAX_NAME_REQUEST_BYTES: u64 = 1 << 10;
 const MAX_CONCURRENT_SCANS: u64 = 4;
 
 /// The methods of all services, by path.
-pub(super) struct Methods(HashMap<String, Arc<Method>>);
+pub(crate) struct Methods(HashMap<String, Arc<Method>>);
 
 impl Methods {
     pub(super) fn new(limits: &Limits) -> Result<Self, prost::DecodeError> {
@@ -83,6 +83,11 @@ impl Methods {
 
     pub(super) fn get(&self, path: &str) -> Option<Arc<Method>> {
         self.0.get(path).cloned()
+    }
+
+    /// Returns `path` if it is that of a method. The result does not borrow from the request.
+    pub(crate) fn known_path(&self, path: &str) -> Option<&str> {
+        self.0.get_key_value(path).map(|(known, _)| known.as_str())
     }
 }
 

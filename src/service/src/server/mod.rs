@@ -4,7 +4,7 @@ mod admission;
 mod background;
 mod connection;
 mod listener;
-mod methods;
+pub(crate) mod methods;
 mod peers;
 pub(crate) mod producers;
 mod readiness;

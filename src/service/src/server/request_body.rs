@@ -9,7 +9,7 @@ use futures_util::stream;
 use stratalog_proto::status::with_backoff;
 use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::PROGRESS_BYTES;
 use super::admission::Call;
@@ -171,7 +171,7 @@ impl Input {
     async fn has_more(&mut self) -> Result<bool, Status> {
         while self.unread.is_empty() {
             let Some(frame) = self.frames.next().await else { return Ok(false) };
-            self.unread = frame.map_err(|error| Status::from_error(error.into_inner()))?;
+            self.unread = frame.map_err(transport_error)?;
         }
         Ok(true)
     }
@@ -187,6 +187,12 @@ impl Input {
         }
         Ok(())
     }
+}
+
+/// A client can reset a stream with a reason that gRPC maps to `INTERNAL`, which is no failure of the service.
+fn transport_error(error: axum::Error) -> Status {
+    let status = Status::from_error(error.into_inner());
+    if status.code() == Code::Internal { malformed(status.message()) } else { status }
 }
 
 async fn before_timeout<T>(

@@ -14,9 +14,13 @@ use tonic::{Code, Status};
 
 use super::traces::TraceExporter;
 use crate::messages::is_malformed;
+use crate::server::methods::Methods;
 
 /// The interval at which buffered histogram samples are moved to their buckets.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The label and span name of the requests that reach no method. Peers choose paths, so those never become one.
+const NO_METHOD: &str = "none";
 
 const CORRECTIONS: &str = "stratalog_position_corrections_total";
 const FAILED_FENCES: &str = "stratalog_failed_fences_total";
@@ -135,15 +139,6 @@ impl Metrics {
         with_local_recorder(&self.recorder, || counter!(FAILED_FENCES).increment(1));
     }
 
-    fn record_response(&self, path: &str, code: Code, start: Instant) {
-        // Requests rejected before routing can have any path, so they share one label to bound cardinality.
-        let method = match code {
-            Code::Unimplemented | Code::Unauthenticated => "none",
-            _ => path.rsplit('/').next().unwrap_or_default(),
-        };
-        self.record_request(method, code, start.elapsed());
-    }
-
     /// Renders all counters and histograms in the Prometheus text format.
     pub(super) fn render(&self) -> String {
         self.handles().map(|handle| handle.render()).collect()
@@ -186,29 +181,32 @@ impl Drop for GaugeGuard {
     }
 }
 
+type Instruments = (Arc<Metrics>, Arc<Methods>, Option<Arc<TraceExporter>>);
+
 /// Records metrics and a span for each request, and logs server-side failures.
 pub(crate) async fn instrument(
-    State((metrics, traces)): State<(Arc<Metrics>, Option<Arc<TraceExporter>>)>,
+    State((metrics, methods, traces)): State<Instruments>,
     request: Request,
     next: Next,
 ) -> Response {
     let start = Instant::now();
-    let path = request.uri().path().to_owned();
+    let path = methods.known_path(request.uri().path());
     let span = traces.map(|traces| (traces, TraceExporter::start_span(request.headers())));
     let response = next.run(request).await;
     // A failed call has its status in the headers. A successful one sends it in the trailers.
-    let status = Status::from_header_map(response.headers());
-    let code = status.as_ref().map_or(Code::Ok, Status::code);
-    // gRPC also uses `Internal` for malformed requests, which are the client's fault.
-    if let Some(status) = &status
-        && matches!(code, Code::Internal | Code::DataLoss)
-        && !response.extensions().get().is_some_and(is_malformed)
-    {
+    let status = Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(""));
+    // gRPC also uses `Internal` for malformed requests, with which any peer could raise an alert.
+    let is_malformed = response.extensions().get().is_some_and(is_malformed);
+    let code = if is_malformed { Code::InvalidArgument } else { status.code() };
+    // A peer without a token must not add a series for each method either.
+    let path =
+        path.filter(|_| !matches!(code, Code::Unimplemented | Code::Unauthenticated)).unwrap_or(NO_METHOD);
+    if matches!(code, Code::Internal | Code::DataLoss) {
         tracing::error!("{path}: {}", status.message());
     }
-    metrics.record_response(&path, code, start);
+    metrics.record_request(path.rsplit('/').next().unwrap_or_default(), code, start.elapsed());
     if let Some((traces, span)) = span {
-        traces.finish_span(&path, &span, code);
+        traces.finish_span(path, &span, code);
     }
     response
 }

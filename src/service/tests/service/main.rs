@@ -16,6 +16,7 @@ mod cursors;
 mod differential;
 mod encoding;
 mod fencing;
+mod floods;
 mod full_volume;
 mod hostile_input;
 mod ingest_service;
