@@ -342,6 +342,17 @@ def test_pickles_are_not_read_from_a_process_that_cannot_see_the_directory(owner
         assert intruder.recv(1) == b""
 
 
+def test_no_socket_is_trusted_without_a_secret(data):
+    with ownership.locked(directory := Directory(data), 0), socket.socket(socket.AF_UNIX) as impostor:
+        impostor.bind(sharing._address(directory, ""))
+        impostor.listen()
+        with pytest.raises(LockedError, match="locked by a command"):
+            connect(data, timeout=0)
+        impostor.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            impostor.accept()
+
+
 FORKS = """if True:
     import os, sys, time, stratalog.chroma
     client = stratalog.chroma.PersistentClient("data", timeout=300)

@@ -413,7 +413,8 @@ class Link:
                 self.owner = self.owner or Owner(self.directory, 0, self._open_store)
                 return self.owner
             with suppress(_Lost):
-                name = OwnerInfo.read(self.directory).socket
+                if not (name := OwnerInfo.read(self.directory).socket):
+                    raise _Lost  # Any process could prove that it knows an empty secret.
                 address = _address(self.directory, name)
                 channel = self._dial(address, name, max(deadline - time.monotonic(), POLL_SECONDS))
                 channel.socket.settimeout(min(self._timeout / 2, LOG_SECONDS))
