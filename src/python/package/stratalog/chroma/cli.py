@@ -18,6 +18,7 @@ from chromadb.errors import ChromaError
 from .. import __version__
 from ..errors import Error
 from .commands import repair, status, transfer
+from .messages import Formatter
 from .server import command as server
 from .store.tasks import Task
 
@@ -35,7 +36,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"unrecognized argument {flag}; see --help")
     is_server = options.run is server.serve
     Task.draws_bars = sys.stderr.isatty() and not is_server
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s" if is_server else "%(message)s")
+    handler = logging.StreamHandler()
+    handler.setFormatter(Formatter("%(asctime)s %(levelname)s %(message)s" if is_server else "%(message)s"))
+    logging.basicConfig(handlers=[handler])
     logging.getLogger("stratalog").setLevel(logging.WARNING if Task.draws_bars else logging.INFO)
     try:
         return options.run(options) or 0

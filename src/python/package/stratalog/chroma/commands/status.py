@@ -9,6 +9,7 @@ from typing import Any
 
 from ..._native import verify
 from ...ingest import Ingest
+from ..messages import printable
 from ..store.catalog import Catalog, Entry
 from ..store.dead_letters import DeadLetters
 from ..store.directory import Directory
@@ -61,7 +62,8 @@ def status(arguments: argparse.Namespace) -> None:
     print(f"Collections:  {len(collections)}")
     for item in collections:
         details = [item["state"], item["error"], item["backlog"] and f"{item['backlog']} record(s) to apply"]
-        print(f"  {item['tenant']}/{item['database']}/{item['name']}: {'; '.join(filter(None, details))}")
+        name = f"{item['tenant']}/{item['database']}/{item['name']}"
+        print(printable(f"  {name}: {'; '.join(filter(None, details))}"))
 
 
 def dead_letters(arguments: argparse.Namespace) -> None:

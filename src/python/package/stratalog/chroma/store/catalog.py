@@ -17,6 +17,7 @@ from chromadb.types import Collection as Model
 from ..._native import LogRecord
 from ...errors import PurgedError
 from ...ingest import Ingest
+from ..messages import printable
 from .streams import Events, claim, cure
 from .validation import check_name
 
@@ -77,7 +78,7 @@ class Entry(NamedTuple):
         place = (
             "" if self.scope == (DEFAULT_TENANT, DEFAULT_DATABASE) else f" in {self.tenant}/{self.database}"
         )
-        return f"collection {self.name!r}{place}"
+        return f"collection {self.name!r}{printable(place)}"
 
     def model(self, key: str) -> Model:
         description = deepcopy((self.configuration, self.schema, self.metadata, self.dimension))

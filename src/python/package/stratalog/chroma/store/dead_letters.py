@@ -12,6 +12,7 @@ from ..._native import LogRecord
 from ...errors import Error
 from ...ingest import Ingest
 from ...records import OperationRecord
+from ..messages import printable
 from .catalog import Entry
 from .streams import Stream
 from .survivors import Write
@@ -63,7 +64,9 @@ class DeadLetters:
             reason = f"{type(error).__name__}: {error}"
             self.store([DeadLetter(write.seq_id, *entry[:3], reason, write.record())])
             self._seq_ids.add(write.seq_id)
-            logger.error("Chroma rejected the write to %r in %s: %s", write.id, entry.label, reason)
+            logger.error(
+                "Chroma rejected the write to %r in %s: %s", write.id, entry.label, printable(reason)
+            )
 
     def store(self, letters: list[DeadLetter]) -> None:
         def annotated(letter: DeadLetter) -> OperationRecord:

@@ -21,13 +21,13 @@ LOG_SECONDS = 5.0
 FORMAT = "{desc}: {percentage:.0f}% ({n_fmt} of {total_fmt}{unit}), {remaining} left"
 
 
-def warn(text: str) -> None:
+def warn(text: str, logger: logging.Logger = logger) -> None:
     """Log a warning from a loop, at most once a minute."""
-    _warn_once(text, time.monotonic() // 60)
+    _warn_once(logger, text, time.monotonic() // 60)
 
 
 @lru_cache(maxsize=256)
-def _warn_once(text: str, minute: float) -> None:
+def _warn_once(logger: logging.Logger, text: str, minute: float) -> None:
     logger.warning("%s", text)
 
 
