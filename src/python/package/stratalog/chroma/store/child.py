@@ -22,12 +22,15 @@ import httpx
 from chromadb.config import Settings
 
 from ...errors import RetryError
+from ..messages import RateLimit, printable
 from .engine import Engine, Fault, status_number
 from .files import SQLITE
 from .locks import POLL_SECONDS
 from .tasks import warn
 
 logger = logging.getLogger("stratalog")
+chroma_logger = logging.getLogger("stratalog.chroma")
+chroma_logger.addFilter(RateLimit())  # Any user of the machine can make Chroma print errors.
 
 HEARTBEAT_SECONDS = 1.0
 EXIT_SECONDS = 5.0
@@ -36,6 +39,7 @@ HANG_SECONDS = 60.0
 """The time without an answer that counts as a hang, apart from what a slow disk needs for Chroma's files."""
 READ_BYTES_PER_SECOND = 10_000_000
 MAX_PATIENCE = 16
+TCP_LISTEN = "0A"
 
 FIXED_SETTINGS = {"ALLOW_RESET": "false", "CORS_ALLOW_ORIGINS": "[]", "MAX_PAYLOAD_SIZE_BYTES": 2**31}
 """Only the store uses this server, and it must be able to send any record that the log has."""
@@ -65,7 +69,21 @@ def _relay(lines: Iterable[bytes]) -> None:
     """Log Chroma's standard error, without the notice that it prints on every start."""
     for line in lines:
         if (text := line.decode(errors="replace").strip("=\n ")) not in ("", "No telemetry is configured."):
-            warn(f"Chroma: {text}")
+            warn(f"Chroma: {printable(text)}", chroma_logger)
+
+
+def _is_our_listener(port: int) -> bool:
+    """Return whether this user listens on a port, or true if the system does not tell. See proc_net(5).
+
+    Another user can take the port before Chroma does, and would learn the tenant from our requests.
+    """
+    with suppress(OSError), open("/proc/net/tcp") as table:
+        sockets = (line.split() for line in table)
+        return any(
+            address.endswith(f":{port:04X}") and state == TCP_LISTEN and int(uid) == os.geteuid()
+            for _, address, _, state, _, _, _, uid, *_ in sockets
+        )
+    return True
 
 
 class _Http(httpx.Client):
@@ -98,6 +116,8 @@ class Child(Engine):
         self._command = _command(config)
         self._lock = lock
         self._timeout = timeout
+        self._reservation: socket.socket | None = None
+        """A socket that is bound to Chroma's port without listening, which keeps the port from others."""
         self._process: subprocess.Popen[bytes] | None = None
         """Chroma's process, or ``None`` once it is being stopped."""
         self._stopping = threading.Event()
@@ -109,27 +129,31 @@ class Child(Engine):
         """The unanswered requests, oldest first."""
 
     def start(self) -> None:
-        # A bound socket that does not listen keeps the port from being assigned to others.
-        reservation = socket.socket()
+        self._reservation = reservation = socket.socket()
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
-        self.url = "http://{}:{}".format(*reservation.getsockname())
+        host, port = reservation.getsockname()
+        self.url = f"http://{host}:{port}"
         self._http = _Http(self.url, self.watched)
         self._stopping, self._ending = threading.Event(), Future()
-        threading.Thread(target=self._run, args=[reservation], name="stratalog-chroma", daemon=True).start()
+        threading.Thread(target=self._run, args=[host, port], name="stratalog-chroma", daemon=True).start()
         with self.watched():
-            while not self._answers():
+            while not (_is_our_listener(port) and self._answers()):
                 if self._ending.done():
                     raise RetryError(
                         f"{self._ending.result().reason} while starting; check its configuration"
                     )
                 time.sleep(POLL_SECONDS)
+        # From now on nobody can bind the port, to receive the requests for a Chroma that has crashed.
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
         super().start()
         cast(Any, self.server)._session = self._http
 
     def stop(self) -> None:
         self._stopping.set()
         self._ending.result()
+        if self._reservation:
+            self._reservation.close()
         super().stop()
 
     def is_running(self) -> bool:
@@ -172,13 +196,11 @@ class Child(Engine):
             anonymized_telemetry=False,
         )
 
-    def _run(self, reservation: socket.socket) -> None:
-        host, port = reservation.getsockname()
+    def _run(self, host: str, port: int) -> None:
         settings = {"PERSIST_PATH": self.directory, "LISTEN_ADDRESS": host, "PORT": port, **FIXED_SETTINGS}
         environment = os.environ | {f"CHROMA_{name}": str(value) for name, value in settings.items()}
         try:
-            with reservation:
-                ending = self._supervise(environment)
+            ending = self._supervise(environment)
         except Exception as error:
             ending = Fault(f"Chroma could not be started ({error})", False)
         if not self._stopping.is_set():

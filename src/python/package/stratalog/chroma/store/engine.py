@@ -188,8 +188,9 @@ class Engine:
     def start_empty(self) -> None:
         """Replace whatever the directory has with a new database, and start on it."""
         self.stop()
-        self.directory.mkdir(exist_ok=True)
+        self.directory.mkdir(files.PRIVATE_MODE, exist_ok=True)
         files.empty(self.directory)
+        files.make_private(self.directory)
         with closing(sqlite3.connect(self.directory / files.SQLITE)) as new:
             new.execute("pragma auto_vacuum = full")  # Replaced collections give their space back.
         self.start()
