@@ -95,6 +95,12 @@ def serve(spawn: Callable[..., Any], data: Path) -> Iterator[Callable[..., Front
         yield start
 
 
+@pytest.fixture
+def token(tmp_path: Path) -> Path:
+    (path := tmp_path / "token").write_text("hunter2\n")
+    return path
+
+
 def serve_stock(path: Path, port: int) -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     chromadb_rust_bindings.cli(

@@ -20,12 +20,6 @@ from ..store.conftest import PROCESSES, TIMEOUT
 from .conftest import COLLECTIONS
 
 
-@pytest.fixture
-def token(tmp_path):
-    (path := tmp_path / "token").write_text("hunter2\n")
-    return path
-
-
 def test_token(serve, token, run, capsys):
     front = serve(token_file=token)
     for header in ("Authorization", "X-Chroma-Token"):
@@ -160,6 +154,17 @@ def test_chromas_own_port_reveals_nothing(serve):
     (port,) = (c.laddr.port for c in front.chroma().net_connections() if c.status == psutil.CONN_LISTEN)
     assert front.http.get(f"http://127.0.0.1:{port}{COLLECTIONS}").json() == []
     assert front.http.post(f"http://127.0.0.1:{port}/api/v2/reset").status_code == 403
+
+
+def test_web_pages_cannot_start_a_repair(serve):
+    front = serve()
+    front.client().create_collection("notes")
+    for value in ("text/plain;application/json", "multipart/form-data; boundary=application/json", "", None):
+        headers = {} if value is None else {"content-type": value}
+        assert front.http.post("/stratalog/repair", headers=headers).status_code == 400
+    assert front.http.get("/stratalog/repair").status_code == 404
+    headers = {"content-type": "Application/JSON; charset=utf-8"}
+    assert front.http.post("/stratalog/repair", headers=headers).status_code == 200
 
 
 def test_missing_token_is_reported(token, caplog, capsys):

@@ -104,6 +104,26 @@ def test_writes_match_stock(serve, stock_port, operation):
     assert front.status() == {"chroma_up": True, **dict.fromkeys(counts, 0)}
 
 
+def test_offer_of_http2_matches_stock(serve, stock_port):
+    """Java's ``HttpClient`` and ``curl --http2`` make this offer with every request."""
+    offer = {"connection": "Upgrade, HTTP2-Settings", "upgrade": "h2c", "http2-settings": "AAMAAABkAAQCAAAA"}
+
+    def replies(port):
+        with httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=offer, timeout=None) as http:
+            path = f"{COLLECTIONS}/{http.post(COLLECTIONS, json={'name': 'notes'}).json()['id']}"
+            chunks = [json.dumps(one(ids=["y"])).encode(), b" " * (1 << 20)]
+            found = [
+                http.post(f"{path}/add", json=one()),
+                http.post(f"{path}/add", content=iter(chunks)),
+                http.post(f"{path}/get", json={}),
+                http.get(f"{path}/count"),
+            ]
+        return [(reply.status_code, reply.json()) for reply in found]
+
+    assert (found := replies(serve().port)) == replies(stock_port)
+    assert found[-1] == (200, 2)
+
+
 def test_edge_cases_of_the_python_client(serve, stock_port):
     compare_edge_cases(chromadb.HttpClient("127.0.0.1", stock_port), serve().client(), is_remote=True)
 

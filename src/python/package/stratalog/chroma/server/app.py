@@ -10,11 +10,11 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import parse_qsl, unquote
 from uuid import UUID, uuid4
 
@@ -35,10 +35,11 @@ from ..store.engine import DATABASE as CACHE
 from ..store.locks import POLL_SECONDS
 from ..store.store import Store
 from ..store.validation import MAX_FILTER_DEPTH, check_collection_metadata, check_filters, check_name
+from .config import Policy
 from .http import Bodies, Call, Message, Receive, RefusalError, Reply, ReplyError
 from .payloads import Delete, Filters, Modification, Named, Payload, PayloadError, Write, parse
 
-logger = logging.getLogger("stratalog")
+logger = logging.getLogger("stratalog.requests")
 
 T = TypeVar("T")
 Handler = Callable[..., Awaitable[Reply]]
@@ -69,15 +70,6 @@ METRICS = {
     "repairs": ("repairs_total", "Collections that were filled from the log."),
     "repair_failures": ("repair_failures_total", "Attempts to do so that failed."),
 }
-
-
-class Policy(NamedTuple):
-    """Determines which requests the server accepts."""
-
-    token: str | None
-    max_body_bytes: int
-    allow_reset: bool
-    cors_origins: Collection[str]
 
 
 class Api:
@@ -171,6 +163,7 @@ class Api:
             if self._policy.token:
                 call.check_token(self._policy.token)
             self._store.directory.check_in_place()
+            # Receiving the body also lifts the limits of an anonymous `Connection`.
             async with asyncio.timeout(self._timeout), self._bodies.received(receive) as body:
                 return await self._route(call._replace(body=body))
         except Exception as error:
@@ -376,7 +369,7 @@ class Api:
         scope = Scope(query.get("tenant", DEFAULT_TENANT), query.get("database", DEFAULT_DATABASE))
         key = self._catalog.key(scope, query["collection"]) if "collection" in query else None
         if call.method == "POST":
-            if "application/json" not in call.headers.get("content-type", ""):
+            if not call.announces_json:
                 raise PayloadError("Expected request with `Content-Type: application/json`")
             self._repairs = {
                 k: v for k, v in self._repairs.items() if k is None or k in self._catalog.entries

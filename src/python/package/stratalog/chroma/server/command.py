@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import re
 import resource
 import signal
@@ -15,16 +14,16 @@ from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, cast
-
-import yaml  # type: ignore[import-untyped, unused-ignore]
+from typing import cast
 
 from ...errors import InvalidArgumentError, ReopenError
+from ..messages import RateLimit
 from ..sharing import Owner
 from ..store.child import Child
 from ..store.directory import Directory
 from ..store.options import Options
 from ..store.store import Store
+from .config import ChromaConfig
 
 logger = logging.getLogger("stratalog")
 
@@ -44,11 +43,16 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="TIME",
         help="keep every write for this long, such as 30d or 12h (default: the previous setting, or 7d)",
     )
+    option(
+        "--max-body-bytes",
+        type=int,
+        metavar="N",
+        help="the largest request (default: Chroma's max_payload_size_bytes, or 40 MiB)",
+    )
     for name, kind, default, text in [
         ("--linger", float, Options.linger, "seconds that a write waits for others to share its batch"),
         ("--max-backlog", int, Options.max_backlog, "unapplied records per collection at which writes wait"),
         ("--max-lag", float, Options.max_lag, "seconds of work for Chroma at which writes slow down"),
-        ("--max-body-bytes", int, 40 << 20, "the largest request"),
         ("--timeout", float, Options.timeout, "seconds after which a request fails"),
     ]:
         option(name, type=kind, default=default, metavar="N", help=f"{text} (default: %(default)s)")
@@ -58,16 +62,18 @@ def serve(arguments: argparse.Namespace) -> None:
     """Serve until SIGTERM or SIGINT, and then apply the backlog."""
     import uvicorn  # The other subcommands start faster without these.
 
-    from .app import Api, Policy
-    from .http import BoundedProtocol
+    from .app import Api
+    from .connection import MAX_HEAD_BYTES, Connection
 
-    if arguments.max_body_bytes < 1 or arguments.timeout <= 0:
-        raise InvalidArgumentError("--max-body-bytes and --timeout must be positive")
+    if arguments.timeout <= 0:
+        raise InvalidArgumentError("--timeout must be positive")
     names = ("linger", "max_backlog", "max_lag", "timeout")
     options = Options(arguments.history_window, **{name: getattr(arguments, name) for name in names})
     token = read_token(arguments.token_file) if arguments.token_file else None
-    policy = Policy(token, arguments.max_body_bytes, *_read_config(arguments.chroma_config))
     directory = Directory(arguments.path)
+    chroma_config = ChromaConfig(arguments.chroma_config)
+    chroma_config.check_location(directory.path, arguments.host, arguments.port)
+    policy = chroma_config.policy(token, arguments.max_body_bytes)
     with suppress(ValueError):  # Chroma inherits the limit, and keeps the files of each index open.
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     _on_signal(_exit)  # uvicorn calls this after finishing its requests.
@@ -86,6 +92,11 @@ def serve(arguments: argparse.Namespace) -> None:
         url = f"http://{host}:{listener.getsockname()[1]}"
 
         def open_store(lock: int) -> Store:
+            if token and (shared := directory.make_private()):
+                raise InvalidArgumentError(
+                    f"other users can read {shared[0]}, which lets them write without the token; make this user "
+                    "its owner, on a file system that has permissions"
+                )
             chroma = Child(directory.cache, lock, options.timeout, arguments.chroma_config)
             return Store(directory, chroma, options, retry_failed=True)
 
@@ -98,7 +109,8 @@ def serve(arguments: argparse.Namespace) -> None:
 
         config = uvicorn.Config(
             Api(store, cast(Child, store.engine), policy, fail),
-            http=BoundedProtocol,
+            http=Connection,
+            h11_max_incomplete_event_size=MAX_HEAD_BYTES,
             lifespan="on",
             log_config=None,
             access_log=False,
@@ -108,6 +120,7 @@ def serve(arguments: argparse.Namespace) -> None:
             timeout_keep_alive=KEEP_ALIVE_SECONDS,
             timeout_graceful_shutdown=arguments.timeout,
         )
+        _limit_logging()
         server = uvicorn.Server(config)
         listener.listen(config.backlog)
         print(f"Listening on {url}", flush=True)
@@ -116,19 +129,12 @@ def serve(arguments: argparse.Namespace) -> None:
             raise failures[0]
 
 
-def _read_config(path: Path | None) -> tuple[bool, list[str]]:
-    """Return Chroma's settings ``allow_reset`` and ``cors_allow_origins``, which this server enforces."""
-    try:
-        config: dict[str, Any] = dict(yaml.safe_load(path.read_text()) or {}) if path else {}
-        for name in ("allow_reset", "cors_allow_origins"):
-            if text := os.environ.get(f"CHROMA_{name.upper()}"):
-                config[name] = yaml.safe_load(text)
-    except (yaml.YAMLError, TypeError, ValueError) as error:
-        raise InvalidArgumentError(f"Chroma's configuration is invalid: {error}") from None
-    allow_reset, origins = config.get("allow_reset", False), config.get("cors_allow_origins") or []
-    if not (isinstance(allow_reset, bool) and isinstance(origins, list)):
-        raise InvalidArgumentError("allow_reset must be true or false, and cors_allow_origins a list")
-    return allow_reset, list(map(str, origins))
+def _limit_logging() -> None:
+    """Limit the messages that requests can cause."""
+    # uvicorn warns of each malformed request and each offer of an upgrade. Chroma does not.
+    logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
+    for name in ("asyncio", "uvicorn.error", "stratalog.requests"):
+        logging.getLogger(name).addFilter(RateLimit())
 
 
 def _on_signal(action: Callable[[], None]) -> None:

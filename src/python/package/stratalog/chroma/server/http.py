@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import orjson
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 Headers = tuple[tuple[str, str], ...]
 Message = dict[str, Any]
@@ -19,29 +18,8 @@ Receive = Callable[[], Awaitable[Message]]
 
 ERRORS = {400: "InvalidArgumentError", 401: "AuthorizationError", 404: "NotFoundError", 500: "InternalError"}
 TOKEN_HEADERS = ("authorization", "x-chroma-token")
-MAX_HEAD_BYTES = 64 << 10
 MAX_BODIES = 8
 """The limit on the bodies of all requests in progress, as a multiple of the limit for one."""
-
-
-class BoundedProtocol(HttpToolsProtocol):
-    """Limits the size of a request's target, headers and trailers, which uvicorn buffers without a bound."""
-
-    _buffered = 0
-
-    def data_received(self, data: bytes) -> None:
-        self._buffered += len(data)
-        super().data_received(data)
-        if self._buffered > MAX_HEAD_BYTES:
-            self.transport.abort()
-
-    def on_body(self, body: bytes) -> None:
-        self._buffered = 0
-        super().on_body(body)
-
-    def on_message_complete(self) -> None:
-        self._buffered = 0
-        super().on_message_complete()
 
 
 class Call(NamedTuple):
@@ -58,10 +36,14 @@ class Call(NamedTuple):
     @property
     def content_type(self) -> dict[str, str]:
         """Return the only header that Chroma receives, reduced to whether it announces JSON."""
-        # Browsers send other types to any origin without asking for permission.
-        media_type = self.headers.get("content-type", "application/json").partition(";")[0].strip().lower()
-        is_json = media_type.startswith("application/") and media_type.endswith(("/json", "+json"))
+        is_json = self.announces_json or "content-type" not in self.headers
         return {"content-type": "application/json" if is_json else "text/plain"}
+
+    @property
+    def announces_json(self) -> bool:
+        """Return whether the request has a JSON type, which a web page cannot send without permission."""
+        media_type = self.headers.get("content-type", "").partition(";")[0].strip().lower()
+        return media_type.startswith("application/") and media_type.endswith(("/json", "+json"))
 
     def check_token(self, token: str) -> None:
         offered = (re.sub("(?i)^bearer +", "", self.headers.get(name, "")) for name in TOKEN_HEADERS)
