@@ -1,6 +1,7 @@
 //! The records of the frame that a reader is in.
 
-use super::Scope;
+use std::ops::Range;
+
 use crate::format::frame::{RecordEntry, padded};
 use crate::log::read::RecordRef;
 use crate::segment::{Frame, View};
@@ -32,29 +33,30 @@ impl CurrentFrame {
     /// Discards the remaining records before another frame is loaded.
     #[inline]
     pub(super) fn clear(&mut self) {
-        (self.next, self.stop, self.ends_range) = (0, 0, false);
+        self.next = 0;
+        self.stop = 0;
+        self.ends_range = false;
     }
 
-    /// Selects the records of a newly loaded frame that are within the reader's range.
+    /// Selects the records of a newly loaded frame. `indexes` is the reader's remaining range, counted from the frame's
+    /// first record.
     #[inline(always)]
-    pub(super) fn begin(&mut self, view: &View, scope: &Scope, next_seq: u64, end_seq: u64) {
+    pub(super) fn begin(&mut self, view: &View, indexes: Range<u64>) {
         let header = &self.frame.header;
-        let mut end = end_seq.saturating_sub(header.first_seq);
-        if let Scope::Stream(stream) = scope {
-            end = end.min(stream.end_log_offset.saturating_sub(header.first_log_offset));
-        }
-        self.ends_range = end <= u64::from(header.count);
-        self.stop = end.min(u64::from(header.count)) as usize;
-        (self.next, self.start) = (0, header.body_offset());
-        self.skip(view, scope, next_seq);
+        self.ends_range = indexes.end <= u64::from(header.count);
+        self.stop = indexes.end.min(u64::from(header.count)) as usize;
+        self.next = 0;
+        self.start = header.body_offset();
+        self.skip_to(view, indexes.start);
     }
 
-    /// Skips the records before the reader's position.
+    /// Skips the records before the one at `index`.
     #[inline]
-    pub(super) fn skip(&mut self, view: &View, scope: &Scope, next_seq: u64) {
-        let records_to_skip = scope.records_to_skip(&self.frame, next_seq).min(self.stop as u64) as usize;
-        if records_to_skip > self.next {
-            (self.next, self.start) = (records_to_skip, view.record_start(&self.frame, records_to_skip));
+    pub(super) fn skip_to(&mut self, view: &View, index: u64) {
+        let index = index.min(self.stop as u64) as usize;
+        if index > self.next {
+            self.next = index;
+            self.start = view.record_start(&self.frame, index);
         }
     }
 

@@ -53,7 +53,7 @@ impl WithForks {
         }
         while self.pending.is_empty() {
             let Some(record) = read(&mut self.reader)? else { return Ok(None) };
-            let state = self.reader.source.metadata.read();
+            let state = self.reader.source().metadata.read();
             let streams = state.streams_containing(&record.stream, record.log_offset.0);
             let copy = |stream| Record { stream, ..record.clone() };
             self.pending.extend(streams.rev().map(copy));

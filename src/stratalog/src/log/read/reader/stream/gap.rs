@@ -3,12 +3,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{Reader, StreamScope};
+use super::StreamPosition;
 use crate::error::{Error, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::frame::FrameHeader;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::metadata::Metadata;
+use crate::log::read::reader::Reader;
 use crate::log::read::source::RecordSource;
 
 /// The signs that a stream reader may have passed lost records.
@@ -91,10 +92,10 @@ impl Gap {
     pub(super) fn classify(
         &self,
         source: &Arc<RecordSource>,
-        stream: &StreamScope,
+        stream: &StreamPosition,
         end_seq: u64,
     ) -> Result<Cause> {
-        let StreamScope { id, next_log_offset, end_log_offset, offset_known, ref evidence, .. } = *stream;
+        let StreamPosition { id, next_log_offset, end_log_offset, offset_known, ref evidence, .. } = *stream;
         let is_purged = |log_offset| source.metadata.purge_point(id).log_offset >= log_offset;
         if offset_known {
             if is_purged(next_log_offset) {
