@@ -42,7 +42,8 @@ pub enum ReadMode {
     /// one, on file systems where they cannot run out of space.
     ///
     /// If the disk fails or another program truncates a file, an access to a mapped page terminates the
-    /// process with `SIGBUS`. Purges and maintenance read no segment through a map.
+    /// process with `SIGBUS`. Purges and maintenance read no segment through a map. Overwriting a file changes the
+    /// records that have been read from it; see [`DiskStorage`](crate::storage::DiskStorage#mapped-files).
     ///
     /// Files that cannot be mapped, which includes all files on Windows, are accessed as in
     /// [`Positioned`](Self::Positioned).

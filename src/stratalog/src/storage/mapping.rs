@@ -35,8 +35,14 @@ impl fmt::Debug for Mapping {
 impl Mapping {
     /// # Safety
     /// `base` must be valid for reads of `len` bytes for as long as `owner` lives.
+    #[cfg(unix)]
     pub(super) unsafe fn new(base: *const u8, len: usize, owner: Arc<dyn Any + Send + Sync>) -> Self {
         Mapping { base, len, owner }
+    }
+
+    /// Maps the first `len` of `bytes`, which nothing can modify while they are shared.
+    pub(super) fn of_shared(bytes: Arc<Vec<u8>>, len: usize) -> Self {
+        Mapping { base: bytes.as_ptr(), len: len.min(bytes.len()), owner: bytes }
     }
 
     pub(crate) fn len(&self) -> usize {

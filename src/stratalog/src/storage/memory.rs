@@ -1,9 +1,5 @@
 //! In-memory storage, for ephemeral logs and for tools such as Miri that do not support file mappings.
 
-#![allow(unsafe_code)]
-
-use std::alloc::{Layout, alloc_zeroed, dealloc};
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -14,6 +10,9 @@ use crate::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use crate::sync::{Mutex, RwLock};
 
 /// A [`Storage`] that keeps its files in memory. Clones share the same files.
+///
+/// A mapping never changes. A file can therefore be mapped only while it is not open for writing, and a later write
+/// goes to a copy.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStorage {
     shared: Arc<Shared>,
@@ -21,7 +20,7 @@ pub struct MemoryStorage {
 
 #[derive(Debug, Default)]
 struct Shared {
-    files: Mutex<BTreeMap<String, Arc<MemoryFile>>>,
+    files: Mutex<BTreeMap<String, Arc<RwLock<Content>>>>,
     locked: Arc<AtomicBool>,
     /// Whether time and randomness come from the operating system instead of the counters below.
     use_system_clock: bool,
@@ -49,10 +48,9 @@ impl MemoryStorage {
     /// Fails if memory for the copy cannot be allocated.
     pub fn copy(&self) -> io::Result<MemoryStorage> {
         let copy = if self.shared.use_system_clock { Self::with_system_clock() } else { Self::new() };
-        for (name, file) in self.shared.files.lock().iter() {
-            let mut bytes = vec![0; file.size()? as usize];
-            file.read_at(&mut bytes, 0)?;
-            copy.create(name, bytes.len() as u64)?.write_at(&bytes, 0)?;
+        for (name, content) in self.shared.files.lock().iter() {
+            let content = content.read();
+            copy.create(name, content.len as u64)?.write_at(&content.written, 0)?;
         }
         copy.shared.clock.store(self.shared.clock.load(Ordering::Relaxed), Ordering::Relaxed);
         copy.shared.random.store(self.shared.random.load(Ordering::Relaxed) ^ 1, Ordering::Relaxed);
@@ -82,14 +80,17 @@ impl Storage for MemoryStorage {
     }
 
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
-        let file = Arc::new(MemoryFile { content: RwLock::new(Content::zeros(len)?) });
-        self.shared.files.lock().insert(name.to_owned(), Arc::clone(&file));
+        let mut content = Content::default();
+        content.set_len(len)?;
+        let content = Arc::new(RwLock::new(content));
+        let file = MemoryFile::open(&content, Access::Write);
+        self.shared.files.lock().insert(name.to_owned(), content);
         Ok(file)
     }
 
-    fn open(&self, name: &str, _access: Access) -> io::Result<Arc<dyn StorageFile>> {
-        let file = self.shared.files.lock().get(name).cloned().ok_or_else(|| not_found(name))?;
-        Ok(file)
+    fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
+        let files = self.shared.files.lock();
+        Ok(MemoryFile::open(files.get(name).ok_or_else(|| not_found(name))?, access))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -101,13 +102,12 @@ impl Storage for MemoryStorage {
 
     fn reuse(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         let mut files = self.shared.files.lock();
-        let mut file = files.remove(from).ok_or_else(|| not_found(from))?;
+        let content = files.remove(from).ok_or_else(|| not_found(from))?;
         // If there are no other references, none can be created while `files` is locked.
-        let is_unique =
-            Arc::get_mut(&mut file).is_some() && Arc::get_mut(&mut file.content.write().buffer).is_some();
-        let name = if is_unique { to } else { from };
-        files.insert(name.to_owned(), Arc::clone(&file));
-        Ok(is_unique.then_some(file as Arc<dyn StorageFile>))
+        let is_unused = Arc::strong_count(&content) == 1 && Arc::strong_count(&content.read().written) == 1;
+        let file = is_unused.then(|| MemoryFile::open(&content, Access::Write));
+        files.insert(if is_unused { to } else { from }.to_owned(), content);
+        Ok(file)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -158,80 +158,48 @@ impl Drop for MemoryLock {
     }
 }
 
-/// A file in memory. Positioned I/O takes the lock, while mappings read immutable ranges without it.
-#[derive(Debug)]
-struct MemoryFile {
-    content: RwLock<Content>,
-}
-
-#[derive(Debug)]
+/// The contents of a file.
+#[derive(Debug, Default)]
 struct Content {
-    buffer: Arc<Buffer>,
+    /// The start of the file, which mappings share. The rest consists of zeros, and occupies no physical memory.
+    written: Arc<Vec<u8>>,
     len: usize,
+    /// The handles that are open for writing each hold a clone.
+    writers: Arc<()>,
 }
 
 impl Content {
-    fn zeros(len: u64) -> io::Result<Self> {
-        let len = usize::try_from(len).map_err(io::Error::other)?;
-        Ok(Content { buffer: Arc::new(Buffer::zeros(len)?), len })
+    /// Returns the written bytes for modification, with room for a file of `len` bytes.
+    fn reserve(&mut self, len: usize) -> io::Result<&mut Vec<u8>> {
+        let written = Arc::make_mut(&mut self.written);
+        let full = |_| io::Error::new(io::ErrorKind::StorageFull, format!("failed to allocate {len} bytes"));
+        written.try_reserve(len.saturating_sub(written.len())).map_err(full)?;
+        Ok(written)
     }
 
-    /// Truncates the contents or extends them with zeros.
-    ///
-    /// A mapped buffer is kept if it is large enough, because the log truncates its active segment and goes
-    /// on writing, and readers must see those writes. Mappings of a buffer that is outgrown keep the old one.
-    fn resize(&mut self, len: u64) -> io::Result<()> {
-        let is_mapped = Arc::get_mut(&mut self.buffer).is_none();
-        if is_mapped && len <= self.buffer.layout.size() as u64 {
-            let len = len as usize;
-            // SAFETY: The range is inside the buffer and past the end of the file, which no window covers.
-            unsafe { self.buffer.base.add(self.len).write_bytes(0, len.saturating_sub(self.len)) };
-            self.len = len;
-            return Ok(());
-        }
-        let resized = Content::zeros(len)?;
-        let copy_len = self.len.min(resized.len);
-        // SAFETY: The buffers are distinct, and both hold at least `copy_len` bytes.
-        unsafe { std::ptr::copy_nonoverlapping(self.buffer.base, resized.buffer.base, copy_len) };
-        *self = resized;
+    fn set_len(&mut self, len: u64) -> io::Result<()> {
+        let len = usize::try_from(len).map_err(io::Error::other)?;
+        let written = self.reserve(len)?;
+        written.truncate(len);
+        written.shrink_to(len);
+        self.len = len;
         Ok(())
     }
 }
 
-/// A heap allocation with a stable address.
+/// An open file.
 #[derive(Debug)]
-struct Buffer {
-    base: *mut u8,
-    layout: Layout,
+struct MemoryFile {
+    content: Arc<RwLock<Content>>,
+    _writer: Option<Arc<()>>,
 }
 
-impl Buffer {
-    /// Allocates zeroed memory, which the operating system only commits once it is written.
-    fn zeros(len: usize) -> io::Result<Self> {
-        let layout = Layout::array::<u8>(len.max(1)).map_err(io::Error::other)?;
-        // SAFETY: The layout has a nonzero size.
-        let base = unsafe { alloc_zeroed(layout) };
-        if base.is_null() {
-            return Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                format!("failed to allocate {len} bytes"),
-            ));
-        }
-        Ok(Buffer { base, layout })
+impl MemoryFile {
+    fn open(content: &Arc<RwLock<Content>>, access: Access) -> Arc<dyn StorageFile> {
+        let writer = (access == Access::Write).then(|| Arc::clone(&content.read().writers));
+        Arc::new(MemoryFile { content: Arc::clone(content), _writer: writer })
     }
 }
-
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        // SAFETY: The memory was allocated in `zeros` with this layout and is only freed here.
-        unsafe { dealloc(self.base, self.layout) };
-    }
-}
-
-// SAFETY: Access is either under the `MemoryFile` lock or through a `Mapping` window onto immutable bytes.
-unsafe impl Send for Buffer {}
-// SAFETY: See above.
-unsafe impl Sync for Buffer {}
 
 impl StorageFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
@@ -242,31 +210,29 @@ impl StorageFile for MemoryFile {
         let content = self.content.read();
         let start = usize::try_from(position).unwrap_or(usize::MAX).min(content.len);
         let len = buffer.len().min(content.len - start);
-        // SAFETY: The range is inside the buffer, and the lock excludes writers.
-        unsafe { std::ptr::copy_nonoverlapping(content.buffer.base.add(start), buffer.as_mut_ptr(), len) };
+        let written = content.written.get(start..).unwrap_or_default();
+        let (data, zeros) = buffer[..len].split_at_mut(written.len().min(len));
+        data.copy_from_slice(&written[..data.len()]);
+        zeros.fill(0);
         Ok(len)
     }
 
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
         let end = usize::try_from(position.saturating_add(bytes.len() as u64)).map_err(io::Error::other)?;
+        let start = end - bytes.len();
         let mut content = self.content.write();
-        if end > content.len {
-            content.resize(end as u64)?;
-        }
-        // SAFETY: The range is inside the buffer, the lock excludes other positioned I/O, and windows never
-        // cover bytes that are still being written.
-        unsafe {
-            std::ptr::copy_nonoverlapping(
-                bytes.as_ptr(),
-                content.buffer.base.add(position as usize),
-                bytes.len(),
-            )
-        };
+        let len = content.len.max(end);
+        let written = content.reserve(len)?;
+        written.resize(written.len().max(start), 0);
+        let (overwritten, appended) = bytes.split_at(bytes.len().min(written.len() - start));
+        written[start..][..overwritten.len()].copy_from_slice(overwritten);
+        written.extend_from_slice(appended);
+        content.len = len;
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.content.write().resize(len)
+        self.content.write().set_len(len)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -274,10 +240,15 @@ impl StorageFile for MemoryFile {
     }
 
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
-        let content = self.content.read();
-        let len = len.min(content.len as u64);
-        let owner: Arc<dyn Any + Send + Sync> = Arc::clone(&content.buffer) as _;
-        // SAFETY: `owner` keeps the buffer alive at a fixed address.
-        Ok(Some(unsafe { Mapping::new(content.buffer.base, len as usize, owner) }))
+        let mut content = self.content.write();
+        // A log reads its active segment while it appends to it.
+        if Arc::strong_count(&content.writers) > 1 {
+            return Ok(None);
+        }
+        let len = usize::try_from(len).unwrap_or(usize::MAX).min(content.len);
+        if content.written.len() < len {
+            content.reserve(len)?.resize(len, 0);
+        }
+        Ok(Some(Mapping::of_shared(Arc::clone(&content.written), len)))
     }
 }

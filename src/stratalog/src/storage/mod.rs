@@ -225,8 +225,8 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// Recovery, verification and repair treat a block of 4 KiB that fails twice with `EIO` as corrupt.
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
 
-    /// Writes all of `bytes`. On return, they are visible to all readers and mappings and will survive a
-    /// process crash.
+    /// Writes all of `bytes`. On return, they are visible to all readers, and to the mappings that were made
+    /// while this file was open. They will survive a process crash.
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()>;
 
     /// Like [`write_at`](Self::write_at), but optimized for small writes that are not synced individually,

@@ -122,26 +122,18 @@ fn async_calls_perform_no_io_on_an_idle_log() {
         on_executor(async move {
             let events = log.stream("events");
             let mut batches = events.pull(Start::Oldest).unwrap().into_stream();
-            for n in 1..=40 {
+            let mut ends = Vec::new();
+            for _ in 0..40 {
                 events.append_async([[7; 2_000]]).await.unwrap();
-                events.submit(with_options(["b"], &testkit::fail_if_full())).unwrap().await.unwrap();
+                let submitted = events.submit(with_options(["b"], &testkit::fail_if_full())).unwrap();
+                let end = submitted.await.unwrap().first_seq_id;
                 assert_eq!(batches.next().await.unwrap().unwrap().len(), 2);
-                events
-                    .cursor("c")
-                    .advance_async(events.seq_id_at(LogOffset(2 * n)).unwrap().unwrap())
-                    .await
-                    .unwrap();
+                events.cursor("c").advance_async(end).await.unwrap();
+                ends.push(end);
             }
             events.set_attribute_async("vote", "7").await.unwrap();
             assert_eq!(events.attribute("vote").unwrap(), b"7");
-            assert_eq!(
-                events
-                    .purge_async(events.seq_id_at(LogOffset(70)).unwrap().unwrap())
-                    .await
-                    .unwrap()
-                    .log_offset,
-                LogOffset(70)
-            );
+            assert_eq!(events.purge_async(ends[34]).await.unwrap().log_offset, LogOffset(70));
             assert_eq!(events.purge_consumed_async().await.unwrap().unwrap().log_offset, LogOffset(80));
             log.close_async().await.unwrap();
             assert!(matches!(events.append_async(["late"]).await, Err(Error::Closed)));
@@ -296,13 +288,16 @@ fn collection_appends_keep_their_order_without_blocking() {
         let appends: Vec<_> = (1..=10).map(append).collect();
         drop(append(11));
         gate.open();
+        let mut seq_ids = Vec::new();
         for (append, offset) in appends.into_iter().zip(1..) {
-            assert_eq!(append.await.unwrap().first_log_offset, LogOffset(offset));
+            let appended = append.await.unwrap();
+            assert_eq!(appended.first_log_offset, LogOffset(offset));
+            seq_ids.push(appended.first_seq_id);
         }
         assert_eq!(append(12).await.unwrap().first_log_offset, LogOffset(11));
         assert_eq!(subscription.status().failures, 0);
-        notes.purge_async(notes.seq_id_at(LogOffset(3)).unwrap().unwrap()).await.unwrap();
-        notes.cursor("c").advance_async(notes.seq_id_at(LogOffset(4)).unwrap().unwrap()).await.unwrap();
+        notes.purge_async(seq_ids[2]).await.unwrap();
+        notes.cursor("c").advance_async(seq_ids[3]).await.unwrap();
         assert_eq!(notes.purge_consumed_async().await.unwrap().unwrap().log_offset, LogOffset(4));
         ingest.close_async().await.unwrap();
     });

@@ -41,6 +41,16 @@ fn open_file_can_be_replaced_and_removed() {
 }
 
 #[test]
+fn small_write_after_a_truncation_does_not_fault() {
+    let (_dir, storage) = storage();
+    let file = storage.create("file", 1 << 20).unwrap();
+    file.store_at(b"mapped", 0).unwrap();
+    file.set_len(0).unwrap();
+    file.store_at(b"data", 64 << 10).unwrap();
+    assert_eq!(file.size().unwrap(), (64 << 10) + 4);
+}
+
+#[test]
 fn reader_can_sync_file() {
     let (_dir, storage) = storage();
     let writer = storage.create("old", 4).unwrap();

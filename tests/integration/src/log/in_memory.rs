@@ -5,9 +5,11 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Batch, Delivery, Durability, Log, Options, SeqId, Start, SubscribeOptions};
-use testkit::{assert_well_formed, batch, open, open_follower, read_all, read_stream, run_threads, stream};
+use testkit::{
+    assert_well_formed, batch, open, open_follower, read_all, read_stream, run_threads, segment_names, stream,
+};
 
 /// Disables the idle witness, whose timing is unpredictable under Miri.
 fn miri_options() -> Options {
@@ -64,6 +66,26 @@ fn tailing_readers_see_every_record() {
     }
     log_thread.join().unwrap();
     stream_thread.join().unwrap();
+}
+
+#[test]
+fn writing_to_a_file_does_not_change_the_records_that_were_read_from_it() {
+    for reopen in [false, true] {
+        let storage = MemoryStorage::new();
+        let mut log = open(&miri_options(), &storage);
+        log.stream(stream(1)).append(["valid UTF-8"]).unwrap();
+        if reopen {
+            log.close().unwrap();
+            log = open(&miri_options(), &storage);
+        }
+        let records = read_all(&log);
+        let text = str::from_utf8(&records[0].payload).unwrap();
+        let file = storage.open(&segment_names(&storage)[0], Access::Write).unwrap();
+        file.write_at(&[0xff; 8 << 10], 0).unwrap();
+        file.set_len(0).unwrap();
+        file.set_len(8 << 10).unwrap();
+        assert_eq!(text, "valid UTF-8");
+    }
 }
 
 #[test]

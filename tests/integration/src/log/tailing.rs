@@ -94,8 +94,12 @@ fn subscriber_does_not_wait_for_another_commit() {
 }
 
 fn drain(reader: &mut Reader, seen: &mut Vec<SeqId>) {
-    while let Some(record) = reader.next_record().unwrap() {
-        seen.push(record.seq_id);
+    for result in reader {
+        match result {
+            Ok(record) => seen.push(record.seq_id),
+            // The one injected fault has hit a read, which the reader repeats.
+            Err(error) => assert!(matches!(error, Error::Io { .. }), "{error}"),
+        }
     }
 }
 
@@ -103,7 +107,7 @@ fn drain(reader: &mut Reader, seen: &mut Vec<SeqId>) {
 fn reader_follows_segment_replaced_after_failed_append() {
     let mut failures = 0;
     for (options, nth) in
-        thinned(1..120, 3).flat_map(|nth| [(small_options(), nth), (buffered_options(), nth)])
+        thinned(1..200, 3).flat_map(|nth| [(small_options(), nth), (buffered_options(), nth)])
     {
         let storage = FaultyStorage::default();
         let log = open(&options, &storage);

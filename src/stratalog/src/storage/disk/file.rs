@@ -6,7 +6,7 @@ use std::any::Any;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
@@ -35,6 +35,8 @@ pub(super) struct DiskFile {
     needs_zero_fill: bool,
     /// The writable mapping, created on first use. It is `None` if the file cannot be mapped.
     write_map: OnceLock<Option<WriteMap>>,
+    /// The shortest length to which the file has been set. Beyond it, a mapped page may have no block.
+    min_len: AtomicU64,
     /// The number of writes so far. There is only one writer at a time, and a lost update would be harmless.
     writes: AtomicU32,
     /// Set once the file is known to be unlinked, which means that its data will be lost.
@@ -50,6 +52,7 @@ impl DiskFile {
             mmap_writes,
             needs_zero_fill: false,
             write_map: OnceLock::new(),
+            min_len: AtomicU64::new(u64::MAX),
             writes: AtomicU32::new(0),
             removed: AtomicBool::new(false),
         }
@@ -155,11 +158,11 @@ impl StorageFile for DiskFile {
         self.check_linked_periodically()?;
         let Some(map) = self.write_map() else { return self.write_at(bytes, position) };
         let end = position.checked_add(bytes.len() as u64);
-        if end.is_none_or(|end| end > map.len() as u64) {
+        if end.is_none_or(|end| end > self.min_len.load(Ordering::Relaxed).min(map.len() as u64)) {
             return self.write_at(bytes, position);
         }
-        // SAFETY: The range is inside the mapping, whose blocks were allocated when the file was created, and
-        // the file is never truncated while it is being written. Readers only access the range after the
+        // SAFETY: The range is inside the mapping, and its blocks were allocated when the file was created and
+        // have not been truncated since. Readers only access the range after the
         // commit that follows this call.
         unsafe {
             std::ptr::copy_nonoverlapping(
@@ -172,6 +175,7 @@ impl StorageFile for DiskFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.min_len.fetch_min(len.min(self.size()?), Ordering::Relaxed);
         self.file.set_len(len)
     }
 

@@ -29,6 +29,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// A [`Storage`] backed by a directory on a local file system.
 ///
 /// The directory is held open, so renaming it or changing the working directory does not affect the storage.
+///
+/// # Mapped files
+///
+/// A mapping shows a file as it is now, which no process can prevent others from changing. A log never modifies the
+/// bytes that it has handed out, and a mapped file is neither recycled nor overwritten by [`create`](Storage::create).
+/// Anything else that writes to a log's files, whether through this type, [`std::fs`] or another program, changes the
+/// payloads that readers hold. That is undefined behavior, and truncating such a file raises `SIGBUS`. Use
+/// [`ReadMode::Positioned`](crate::ReadMode::Positioned) if the directory cannot be left to the log.
 #[derive(Debug)]
 pub struct DiskStorage {
     directory: Arc<Directory>,
