@@ -22,7 +22,9 @@ mod state;
 mod violation;
 
 pub use check::{Observer, Report, check};
-pub use program::{AppendMode, Crash, Faults, Layer, Limits, Op, Program, Recovery, Session, SyncMode};
+pub use program::{
+    AppendMode, Compaction, Crash, Faults, Layer, Limits, Op, Program, Recovery, Session, SyncMode,
+};
 pub use run::{Stats, StorageWrapper, passthrough, run};
 pub use shrink::shrink;
 pub use violation::Violation;

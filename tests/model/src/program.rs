@@ -30,6 +30,10 @@ pub struct Session {
     pub positioned_reads: bool,
     /// Whether to double the segment size and checkpoint interval.
     pub large_segments: bool,
+    /// Whether to reuse the files of freed segments.
+    pub recycle: bool,
+    /// The thresholds of background compaction.
+    pub compaction: Compaction,
     /// Whether to run background threads, which makes the session nondeterministic.
     pub threads: bool,
     /// Whether to run several producers and consumers concurrently.
@@ -65,6 +69,17 @@ pub enum SyncMode {
     Buffered,
     /// Sync at a fixed interval.
     Periodic,
+}
+
+/// The thresholds of background compaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Compaction {
+    /// The log's defaults.
+    Default,
+    /// A fifth of garbage suffices, however small the segment is.
+    Eager,
+    /// Only small segments are merged.
+    Off,
 }
 
 /// The limits of a retention policy. The default keeps all records.
@@ -306,8 +321,10 @@ impl Session {
             _ => Layer::Log,
         };
         let count = [3, 8, 16, 30, 50][source.below(5) as usize];
-        let positioned_reads = source.one_in(3);
-        let large_segments = source.one_in(4);
+        let (read_mode, recycling) = source.pair_below(3, 3);
+        let (segment_size, compaction) = source.pair_below(4, 4);
+        let compaction =
+            [Compaction::Eager, Compaction::Eager, Compaction::Default, Compaction::Off][compaction as usize];
         let concurrent = threads && source.below(2) == 0;
         let write_back = [0, 0, 10, 60][source.below(4) as usize];
         let rewind_clock = source.one_in(8);
@@ -317,8 +334,10 @@ impl Session {
         let mut session = Session {
             durability,
             layer,
-            positioned_reads,
-            large_segments,
+            positioned_reads: read_mode == 2,
+            large_segments: segment_size == 3,
+            recycle: recycling < 2,
+            compaction,
             threads,
             concurrent,
             write_back,

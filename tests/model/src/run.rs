@@ -13,7 +13,7 @@ use crate::history::History;
 use crate::observe::{ObserveError, check_replays, observe};
 use crate::payload::Codec;
 use crate::positions::Positions;
-use crate::program::{Crash, Faults, Layer, Program, Session, SyncMode};
+use crate::program::{Compaction, Crash, Faults, Layer, Program, Session, SyncMode};
 use crate::retention::{Batches, TICK_MICROS};
 use crate::session::SessionRunner;
 use crate::violation::Violation;
@@ -98,7 +98,15 @@ pub(crate) struct Run<'a> {
 
 pub(crate) fn options(session: &Session) -> Options {
     let scale = if session.large_segments { 2 } else { 1 };
-    Options::new()
+    // Only `Op::Maintain` and closing the log use these: sessions end before a background thread would start compacting.
+    let options = match session.compaction {
+        Compaction::Default => Options::new(),
+        Compaction::Eager => {
+            Options::new().compact_in_background(CompactOptions::new().min_garbage_ratio(0.2))
+        }
+        Compaction::Off => Options::new().compact_in_background(None),
+    };
+    options
         .retention_up_to_cursors(session.up_to_cursors.to_retention())
         .retention_past_cursors(session.past_cursors.to_retention())
         .durability(match session.durability {
@@ -110,12 +118,7 @@ pub(crate) fn options(session: &Session) -> Options {
         .segment_bytes(scale * (64 << 10))
         .checkpoint_bytes(scale * (64 << 10))
         .witness_delay(Duration::from_millis(1))
-        // Only `Op::Maintain` triggers this: sessions end before a background thread would start compacting.
-        .compact_in_background(
-            (!session.positioned_reads).then(|| CompactOptions::new().min_garbage_ratio(0.2)),
-        )
-        // Recycling is enabled in most sessions.
-        .recycle(!(session.large_segments && session.positioned_reads))
+        .recycle(session.recycle)
         .maintenance(if session.threads { Maintenance::Threads } else { Maintenance::Caller })
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::program::{Faults, Layer, Limits, Program, Session};
+use crate::program::{Compaction, Faults, Layer, Limits, Program, Session};
 use crate::run::{StorageWrapper, run};
 use crate::violation::Violation;
 
@@ -63,7 +63,7 @@ impl Shrinker<'_> {
                 program.sessions[index].recoveries.remove(recovery);
             });
         }
-        let simplifications: [fn(&mut Session); 14] = [
+        let simplifications: [fn(&mut Session); 16] = [
             |session| session.faults = Faults { crash_at: session.faults.crash_at, ..Faults::default() },
             |session| session.faults.crash_at = None,
             |session| session.faults.fail_sync = None,
@@ -77,6 +77,8 @@ impl Shrinker<'_> {
             |session| session.concurrent = false,
             |session| session.positioned_reads = false,
             |session| session.large_segments = false,
+            |session| session.recycle = false,
+            |session| session.compaction = Compaction::Off,
             |session| session.layer = Layer::Log,
         ];
         for change in simplifications {

@@ -27,6 +27,12 @@ impl Source<'_> {
         number % n
     }
 
+    /// Returns independent numbers in `0..n` and `0..m`, from one byte. `n * m` must not exceed 256.
+    pub(crate) fn pair_below(&mut self, n: u64, m: u64) -> (u64, u64) {
+        let number = self.below(n * m);
+        (number % n, number / n)
+    }
+
     /// Returns `true` with probability `1 / n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         // Exhausted input yields zeros, which must map to `false`.

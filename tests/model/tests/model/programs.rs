@@ -1,6 +1,8 @@
 //! Tests of program generation.
 
-use stratalog_model::{Layer, Program, passthrough, run, run_bytes};
+use std::collections::HashSet;
+
+use stratalog_model::{Layer, Program, Session, passthrough, run, run_bytes};
 
 #[test]
 fn runs_are_deterministic() {
@@ -23,6 +25,16 @@ fn rare_programs_pass() {
     for seed in [5_083_399_593_132_406, 12_726_963_273_728_774] {
         run(&Program::from_seed(seed), &passthrough).1.unwrap();
     }
+}
+
+#[test]
+fn options_occur_in_every_combination() {
+    let sessions = (0..1_000).flat_map(|seed| Program::from_seed(seed).sessions);
+    let options = |session: Session| {
+        let Session { durability, positioned_reads, large_segments, recycle, compaction, .. } = session;
+        format!("{:?}", (durability, positioned_reads, large_segments, recycle, compaction))
+    };
+    assert_eq!(sessions.map(options).collect::<HashSet<_>>().len(), 3 * 2 * 2 * 2 * 3);
 }
 
 #[test]
