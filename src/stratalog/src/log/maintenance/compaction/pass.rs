@@ -11,14 +11,13 @@ use crate::log::maintenance::compaction::copy::{RecordFilter, SegmentRange};
 use crate::log::maintenance::compaction::picker::{
     self, Candidate, MERGE_FANOUT, SMALL_SEGMENT_BYTES, file_bytes, live_bytes, wasted_bytes,
 };
-use crate::log::maintenance::compaction::{
-    CompactReport, Compactor, CompactorState, LOW_SPACE_GARBAGE_BYTES,
-};
-use crate::options::CompactOptions;
+use crate::log::maintenance::compaction::reason::{LOW_SPACE_GARBAGE_BYTES, Rules, Selection};
+use crate::log::maintenance::compaction::schedule::Scope;
+use crate::log::maintenance::compaction::{CompactReport, Compactor, CompactorState};
 use crate::segment::{LiveRanges, Segment, names};
 use crate::sync::atomic::Ordering;
 
-/// A pass starts no further group once it has copied this many bytes and met its [goal](Pass::goal_bytes).
+/// A pass starts no further group once it has copied this many bytes and met its [goal](Rules::goal_bytes).
 pub(super) const PASS_BYTES: u64 = 32 << 20;
 
 /// The number of segments that a pass examines besides those that a purge has affected. It limits the number of indexes
@@ -27,19 +26,6 @@ const MAX_UNAFFECTED: usize = 32;
 
 /// The number of draining segments whose garbage may wait for their purges to resume.
 const MAX_STALLED: usize = 2;
-
-/// The segments that a pass examines. Each scope includes the ones before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Scope {
-    /// The active segment, unless the pass seals it.
-    Active,
-    /// The sealed segments that are new, or that a purge has affected.
-    Sealed,
-    /// The segments that an earlier pass could not read.
-    Unreadable,
-    /// All segments, whatever earlier passes have found.
-    All,
-}
 
 /// The groups of segments to rewrite and the records to keep.
 #[derive(Default)]
@@ -55,13 +41,7 @@ struct Plan {
 /// commit callbacks that the lock defers run before the next copy.
 pub(super) struct Pass<'a> {
     compactor: &'a Compactor,
-    /// The garbage that makes a segment worth a rewrite. With `None`, the pass only merges the newest small segments.
-    thresholds: Option<CompactOptions>,
-    scope: Scope,
-    /// Whether the space is needed now. The pass then leaves no segment unexamined, and may use reserved space.
-    is_forced: bool,
-    /// The number of bytes to free, however many have to be copied for that.
-    goal_bytes: u64,
+    rules: Rules,
     /// The segments that a purge has affected since the previous pass.
     changed: BTreeSet<SegmentRange>,
     pub(super) report: CompactReport,
@@ -77,18 +57,10 @@ pub(super) struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    pub(super) fn new(
-        compactor: &'a Compactor,
-        thresholds: Option<CompactOptions>,
-        scope: Scope,
-        goal_bytes: u64,
-    ) -> Self {
+    pub(super) fn new(compactor: &'a Compactor, rules: Rules) -> Self {
         Pass {
             compactor,
-            thresholds,
-            scope,
-            is_forced: false,
-            goal_bytes,
+            rules,
             changed: BTreeSet::new(),
             report: CompactReport::default(),
             damaged: BTreeMap::new(),
@@ -97,15 +69,6 @@ impl<'a> Pass<'a> {
             has_postponed: false,
             conflicts: Vec::new(),
         }
-    }
-
-    pub(super) fn forced(
-        compactor: &'a Compactor,
-        thresholds: CompactOptions,
-        scope: Scope,
-        goal_bytes: u64,
-    ) -> Self {
-        Pass { is_forced: true, ..Pass::new(compactor, Some(thresholds), scope, goal_bytes) }
     }
 
     pub(super) fn is_unfinished(&self) -> bool {
@@ -127,23 +90,22 @@ impl<'a> Pass<'a> {
         self.compactor.appender.check_open().map(|()| state)
     }
 
-    /// Runs the pass, including on the active segment.
     pub(super) fn run(&mut self) -> Result<()> {
-        self.seal_active()?;
+        let has_sealed = self.rules.seals_active && self.seal_active()?;
+        self.lock()?.remove_obsolete_files(self.compactor.store.storage())?;
+        if self.rules.scope == Scope::Active && !has_sealed {
+            return Ok(());
+        }
         self.run_on_sealed()?;
-        while self.is_forced && !self.conflicts.is_empty() {
+        while self.rules.is_urgent && !self.conflicts.is_empty() {
             self.run_on_sealed()?;
         }
         Ok(())
     }
 
-    /// Runs the pass on the segments that are sealed already.
-    pub(super) fn run_on_sealed(&mut self) -> Result<()> {
-        self.lock()?.remove_obsolete_files(self.compactor.store.storage())?;
-        if self.scope == Scope::Active {
-            return Ok(());
-        }
-        if self.thresholds.is_some() {
+    /// Frees, picks and rewrites the segments that are sealed.
+    fn run_on_sealed(&mut self) -> Result<()> {
+        if let Selection::Garbage(_) = self.rules.selection {
             self.free_dead_segments()?;
         }
         let plan = self.plan()?;
@@ -151,35 +113,36 @@ impl<'a> Pass<'a> {
         plan.groups.iter().try_for_each(|group| self.rewrite(group, filter))
     }
 
-    /// Starts a new segment if the active one has enough garbage. The last segment cannot be freed or rewritten,
-    /// because it receives appends and recovery has to scan it.
-    fn seal_active(&mut self) -> Result<()> {
+    /// Starts a new segment if the active one has enough garbage, and returns whether it has. The last segment cannot be
+    /// freed or rewritten, because it receives appends and recovery has to scan it.
+    fn seal_active(&mut self) -> Result<bool> {
         let Compactor { store, metadata, appender, .. } = self.compactor;
-        let Some(thresholds) = self.thresholds.filter(|_| metadata.read().any_purged()) else {
-            return Ok(());
+        let Some(&thresholds) = self.rules.thresholds().filter(|_| metadata.read().any_purged()) else {
+            return Ok(false);
         };
         let _guard = self.lock()?;
-        let Some(active) = store.segments().last().cloned() else { return Ok(()) };
-        if active.is_empty() || !self.is_forced && !active.has_new_garbage.load(Ordering::SeqCst) {
-            return Ok(());
+        let Some(active) = store.segments().last().cloned() else { return Ok(false) };
+        if active.is_empty() || !self.rules.is_urgent && !active.has_new_garbage.load(Ordering::SeqCst) {
+            return Ok(false);
         }
         let candidate = match Candidate::analyze(store.storage(), &active, metadata) {
-            Err(_) if active.is_freed() => return Ok(()),
+            Err(_) if active.is_freed() => return Ok(false),
             Err(error) if error.is_damage() => {
                 self.damaged.insert(SegmentRange::of(&active), error);
-                return Ok(());
+                return Ok(false);
             }
             candidate => candidate?,
         };
-        if candidate.should_seal(&thresholds) && self.is_worth_checkpoints(candidate.dead_bytes) {
+        let should_seal =
+            candidate.should_seal(&thresholds) && self.is_worth_checkpoints(candidate.dead_bytes);
+        if should_seal {
             appender.commit_controls(&[Control::noop()], true)?;
-            self.scope = self.scope.max(Scope::Sealed);
         }
-        Ok(())
+        Ok(should_seal)
     }
 
     fn is_worth_checkpoints(&self, freed_bytes: u64) -> bool {
-        self.scope == Scope::All || self.compactor.reclaimer.is_worth_checkpoints(freed_bytes)
+        self.rules.is_exhaustive || self.compactor.reclaimer.is_worth_checkpoints(freed_bytes)
     }
 
     /// Frees the segments that have no live records.
@@ -195,13 +158,13 @@ impl<'a> Pass<'a> {
         let mut state = self.lock()?;
         let candidates = self.examine(&mut state)?;
         let groups = self.pick(candidates);
-        if self.thresholds.is_some() {
+        if let Selection::Garbage(_) = self.rules.selection {
             self.note_remaining_garbage(&state, &groups);
         }
         let Some(last_base) = groups.iter().flatten().map(|segment| segment.range.base).max() else {
             return Ok(Plan::default());
         };
-        if self.thresholds.is_none() {
+        if let Selection::Small = self.rules.selection {
             checkpointer.advance_past(last_base)?;
             return Ok(Plan { groups, live_ranges: None });
         }
@@ -228,28 +191,29 @@ impl<'a> Pass<'a> {
     fn examine(&mut self, state: &mut CompactorState) -> Result<Vec<Candidate>> {
         let segments = self.compactor.store.segments();
         let Some((_, sealed)) = segments.split_last() else { return Ok(Vec::new()) };
-        if self.scope == Scope::All {
+        if self.rules.is_exhaustive {
             state.analyzed.clear();
             state.damaged.clear();
         }
         state.analyzed.retain(|_, candidate| candidate.position_in(sealed).is_some());
         state.damaged.retain(|range, error| {
-            range.position_in(sealed).is_some() && (error.is_corruption() || self.scope < Scope::Unreadable)
+            range.position_in(sealed).is_some()
+                && (error.is_corruption() || self.rules.scope < Scope::Unreadable)
         });
 
-        let first = if self.thresholds.is_some() {
-            self.analyze(state, sealed)?;
-            0
-        } else {
-            sealed.len().saturating_sub(MAX_UNAFFECTED)
+        let first = match self.rules.selection {
+            Selection::Garbage(_) => self.analyze(state, sealed).map(|()| 0)?,
+            Selection::Small => sealed.len().saturating_sub(MAX_UNAFFECTED),
         };
         let mut candidates = Vec::new();
         for [segment, next] in segments.array_windows().skip(first) {
             let range = SegmentRange::of(segment);
-            let candidate = match self.thresholds {
+            let candidate = match self.rules.selection {
                 _ if state.damaged.contains_key(&range) => None,
-                Some(_) => state.analyzed.get(&range).copied(),
-                None => Some(Candidate::without_garbage(segment.id(), range, segment.used_bytes()?)),
+                Selection::Garbage(_) => state.analyzed.get(&range).copied(),
+                Selection::Small => {
+                    Some(Candidate::without_garbage(segment.id(), range, segment.used_bytes()?))
+                }
             };
             candidates.extend(candidate.map(|candidate| candidate.followed_by(next)));
         }
@@ -280,7 +244,7 @@ impl<'a> Pass<'a> {
             let to_next = after.first().unwrap_or(&sealed.len()) - index;
             before.last().map_or(to_next, |previous| to_next.min(index - previous))
         });
-        if !self.is_forced && unknown.len() > MAX_UNAFFECTED {
+        if !self.rules.is_urgent && unknown.len() > MAX_UNAFFECTED {
             self.has_postponed = true;
             unknown.truncate(MAX_UNAFFECTED);
         }
@@ -305,7 +269,7 @@ impl<'a> Pass<'a> {
         if !conflicts.is_empty() {
             candidates.retain(|segment| conflicts.iter().any(|range| range.overlaps(segment.range)));
         }
-        if self.scope < Scope::All && !appender.is_volume_full() {
+        if !self.rules.is_exhaustive && !appender.is_volume_full() {
             self.postpone_draining(&mut candidates);
         }
         // If space is short, each copy has to make room for the next.
@@ -316,7 +280,7 @@ impl<'a> Pass<'a> {
         } else {
             options.segment_bytes
         };
-        let mut groups = picker::pick_groups(&candidates, self.thresholds.as_ref(), max_bytes);
+        let mut groups = picker::pick_groups(&candidates, self.rules.thresholds(), max_bytes);
         // Any rewrite takes two checkpoints. If those are large, they must save much space or many files.
         let saves_files = |group: &Vec<_>| {
             group.len() >= MERGE_FANOUT && live_bytes(group) + wasted_bytes(group) <= options.segment_bytes
@@ -329,7 +293,7 @@ impl<'a> Pass<'a> {
         let mut copied = 0;
         let mut freed = 0;
         groups.retain(|group| {
-            let is_needed = copied < PASS_BYTES || freed < self.goal_bytes;
+            let is_needed = copied < PASS_BYTES || freed < self.rules.goal_bytes;
             self.has_backlog |= !is_needed;
             copied += live_bytes(group);
             freed += wasted_bytes(group);
@@ -361,7 +325,8 @@ impl<'a> Pass<'a> {
         let Some(segments) = self.find_segments(group) else { return Ok(()) };
         compactor.store.make_room_for_copy(live_bytes(group))?;
         let mut merge = || compactor.merge(&mut state, &segments, filter);
-        let result = if self.is_forced { compactor.store.reserve.with_fallback(merge) } else { merge() };
+        let result =
+            if self.rules.is_urgent { compactor.store.reserve.with_fallback(merge) } else { merge() };
         match result {
             Ok(Some(merged)) => self.count_rewrite(group, segments.len() as u64, &merged),
             Ok(None) => self.note_conflict(group),
@@ -413,8 +378,18 @@ impl<'a> Pass<'a> {
 mod tests {
     use super::*;
     use crate::format::control::Point;
+    use crate::log::maintenance::compaction::reason::Reason;
+    use crate::log::maintenance::compaction::schedule::Request;
     use crate::storage::MemoryStorage;
-    use crate::{Log, Maintenance, Options, Record};
+    use crate::{CompactOptions, Log, Maintenance, Options, Record};
+
+    fn explicit_pass(log: &Log) -> Pass<'_> {
+        let compactor = &log.engine.compactor;
+        Pass::new(
+            compactor,
+            Rules::new(compactor, Reason::Explicit(CompactOptions::new()), Request::UNSCHEDULED),
+        )
+    }
 
     #[test]
     fn segment_rewritten_after_planning_is_not_copied_again() {
@@ -425,7 +400,7 @@ mod tests {
             log.stream("deleted").append([[7; 20_000]]).unwrap();
         }
         log.stream("deleted").delete().unwrap();
-        let mut pass = Pass::new(&log.engine.compactor, Some(CompactOptions::new()), Scope::Sealed, 0);
+        let mut pass = explicit_pass(&log);
         let plan = pass.plan().unwrap();
 
         log.compact(&CompactOptions::new()).unwrap();
@@ -447,7 +422,7 @@ mod tests {
             log.stream("deleted").delete().unwrap();
             let read =
                 |log: &Log| log.stream("kept").read(..).unwrap().map(Result::unwrap).collect::<Vec<Record>>();
-            let mut pass = Pass::new(&log.engine.compactor, Some(CompactOptions::new()), Scope::Sealed, 0);
+            let mut pass = explicit_pass(&log);
             let plan = pass.plan().unwrap();
 
             let SegmentRange { base, end } = plan.groups[0][0].range;

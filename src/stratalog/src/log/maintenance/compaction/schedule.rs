@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::log::maintenance::compaction::pass::{PASS_BYTES, Scope};
+use crate::log::maintenance::compaction::pass::PASS_BYTES;
 use crate::log::maintenance::report_error;
 use crate::sync::Instant;
 
@@ -19,6 +19,30 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest delay before a pass. The delay between retries doubles up to this limit.
 const MAX_DELAY: Duration = Duration::from_secs(60);
+
+/// The segments that need to be examined. Each scope includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scope {
+    /// The active segment.
+    Active,
+    /// The sealed segments that are new, or that a purge has affected.
+    Sealed,
+    /// The segments that an earlier pass could not read.
+    Unreadable,
+}
+
+/// The work that has accumulated for a pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Request {
+    pub(super) scope: Scope,
+    /// The bytes that have been appended in the meantime, and that the pass has to make up for.
+    pub(super) goal_bytes: u64,
+}
+
+impl Request {
+    /// Stands in for a request if a pass does not wait for the schedule.
+    pub(super) const UNSCHEDULED: Request = Request { scope: Scope::Sealed, goal_bytes: 0 };
+}
 
 /// The requests for a pass, and the outcome of the last one.
 ///
@@ -90,15 +114,15 @@ impl Schedule {
         self.retry_at = self.retry_at.map(|_| Instant::now());
     }
 
-    /// Takes the pending request. Returns its scope and the number of bytes to free.
-    pub(super) fn start_pass(&mut self) -> Option<(Scope, u64)> {
+    /// Takes the pending request.
+    pub(super) fn start_pass(&mut self) -> Option<Request> {
         if self.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.request(Scope::Unreadable);
         }
         let scope = self.request.take()?;
         let goal_bytes = self.owed.end - self.owed.start;
         self.owed.start = self.owed.end;
-        Some((scope, goal_bytes))
+        Some(Request { scope, goal_bytes })
     }
 
     /// Sets the delay after a pass that has copied `contended_bytes` in competition with appends.
@@ -160,10 +184,10 @@ mod tests {
         schedule.pace(64 << 20, true);
         schedule.note_segments(1 << 30);
         assert!(schedule.next_pass().unwrap() >= start + Duration::from_secs(4));
-        assert_eq!(schedule.start_pass(), Some((Scope::Sealed, 0)));
+        assert_eq!(schedule.start_pass(), Some(Request { scope: Scope::Sealed, goal_bytes: 0 }));
         schedule.note_purge(Scope::Sealed, 1 << 30);
         assert!(schedule.next_pass().unwrap() <= Instant::now());
-        assert_eq!(schedule.start_pass(), Some((Scope::Sealed, 1 << 30)));
+        assert_eq!(schedule.start_pass(), Some(Request { scope: Scope::Sealed, goal_bytes: 1 << 30 }));
     }
 
     #[test]
@@ -176,7 +200,10 @@ mod tests {
             let failed_at = schedule.next_pass().unwrap() - Duration::from_secs(seconds);
             assert!((start..=Instant::now()).contains(&failed_at));
             schedule.skip_backoff();
-            assert_eq!(schedule.start_pass(), Some((Scope::Unreadable, PASS_BYTES)));
+            assert_eq!(
+                schedule.start_pass(),
+                Some(Request { scope: Scope::Unreadable, goal_bytes: PASS_BYTES })
+            );
         }
     }
 }
