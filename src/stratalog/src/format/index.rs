@@ -131,9 +131,11 @@ impl Entries<'_> {
             let middle = middle.clamp(first + 1, end - 1);
             let entry = self.get(middle)?;
             if entry.delta <= delta {
-                (first, low) = (middle, entry);
+                first = middle;
+                low = entry;
             } else {
-                (end, high) = (middle, entry);
+                end = middle;
+                high = entry;
             }
         }
         Some((low, Some(high)))
@@ -269,7 +271,8 @@ impl Index {
             if RunFirstFrame::get(raw) != frames || run.frames.len() == 0 {
                 return fail(offset + RunFirstFrame::AT, "the index of the stream's first frame");
             }
-            (last, frames) = (Some(id), frames + run.frames.len() as u32);
+            last = Some(id);
+            frames = frames + run.frames.len() as u32;
         }
         if frames as usize * ENTRY_BYTES == self.frames.len() {
             Ok(())

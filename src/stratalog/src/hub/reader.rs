@@ -252,7 +252,9 @@ impl BatchReader {
             return Ok(Some(lookahead));
         }
         if self.check_fork && feed.is_fork(self.stream) {
-            (self.check_fork, self.position, self.reader) = (false, self.start, None);
+            self.check_fork = false;
+            self.position = self.start;
+            self.reader = None;
         }
         if self.reader.is_none() {
             // Avoid searching the segments when the stream has no newer records.
@@ -292,6 +294,8 @@ impl BatchReader {
     /// Rewinds to the consumed position, so that unconsumed records are read again. This also releases the
     /// segment's memory map, so a consumer calls it before it waits.
     pub(super) fn rewind(&mut self) {
-        (self.reader, self.lookahead, self.error) = (None, None, None);
+        self.reader = None;
+        self.lookahead = None;
+        self.error = None;
     }
 }

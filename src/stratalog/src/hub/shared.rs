@@ -200,7 +200,8 @@ impl Window {
             while (self.records.len() > CAPACITY.records || total - self.dropped_bytes > CAPACITY.bytes)
                 && let Some((oldest, total)) = self.records.pop_front()
             {
-                (self.after, self.dropped_bytes) = (oldest.seq_id, total);
+                self.after = oldest.seq_id;
+                self.dropped_bytes = total;
             }
             if total > max_total {
                 break;

@@ -184,7 +184,8 @@ impl Poller {
                 self.failures = 0;
                 let watermarks = [state.feed.log_committed(), state.feed.durable()];
                 if watermarks != self.last_notified {
-                    (self.last_notified, self.notified_at) = (watermarks, Instant::now());
+                    self.last_notified = watermarks;
+                    self.notified_at = Instant::now();
                     state.dispatcher.notify_all();
                 }
                 (self.notified_at.elapsed() / POLL_IDLE_DIVISOR).clamp(POLL_INTERVAL, POLL_BACKOFF)

@@ -270,8 +270,8 @@ impl<'a> Batches<'a> {
         for index in 0..self.entries.len() {
             let (first_seq, start) = self.entry_or_end(index);
             let (end_seq, end) = self.entry_or_end(index + 1);
-            let span;
-            (span, measured) = measured.split_at(measured.partition_point(|next| next.batch.position < end));
+            let (span, rest) = measured.split_at(measured.partition_point(|next| next.batch.position < end));
+            measured = rest;
             if !span.last().is_some_and(|last| last.is_live) {
                 continue;
             }

@@ -135,7 +135,9 @@ impl<'a> Scanner<'a> {
 
     /// Discards what has been read, because a writer may have added to the file.
     pub(crate) fn reload(&mut self) -> Result<()> {
-        (self.size, self.data_end, self.buffered) = (file_ops::size(self.file, self.name)?, None, 0..0);
+        self.size = file_ops::size(self.file, self.name)?;
+        self.data_end = None;
+        self.buffered = 0..0;
         Ok(())
     }
 

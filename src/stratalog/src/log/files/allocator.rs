@@ -290,9 +290,11 @@ impl CapacityPlan {
     /// Records the size of a new spare, which is less than `requested` if space is short.
     pub(crate) fn record_allocation(&mut self, capacity: u64, requested: u64) {
         if capacity < requested {
-            (self.next, self.max) = (capacity, capacity);
+            self.next = capacity;
+            self.max = capacity;
         } else {
-            (self.next, self.max) = (self.next.max(capacity), self.segment_bytes);
+            self.next = self.next.max(capacity);
+            self.max = self.segment_bytes;
         }
     }
 

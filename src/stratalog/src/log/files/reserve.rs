@@ -100,8 +100,10 @@ impl SpaceReserve {
             round_down(max_file_bytes().min(total_bytes / SEGMENTS_PER_VOLUME)).max(MIN_SEGMENT_BYTES);
         reserve.segment_bytes = segment_bytes.min(limit);
         // Until recovery has found the segments, assume that the log is large.
-        reserve
-            .update_target(|file| (file.checkpoint_bytes, file.log_bytes) = (checkpoint_bytes, BASE_BYTES));
+        reserve.update_target(|file| {
+            file.checkpoint_bytes = checkpoint_bytes;
+            file.log_bytes = BASE_BYTES;
+        });
         {
             // In a copied directory the file may be hard-linked, which fails the open, or sparse, which
             // `reuse` repairs.

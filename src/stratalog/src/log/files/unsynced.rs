@@ -203,7 +203,8 @@ impl State {
             self.queue.pop_front();
         } else if let Some(front) = self.queue.front_mut() {
             // A file is truncated at most once, because the next frame starts a new segment.
-            (front.synced_bytes, front.truncated) = (oldest.synced_bytes, newly_truncated);
+            front.synced_bytes = oldest.synced_bytes;
+            front.truncated = newly_truncated;
         }
         is_complete
     }

@@ -75,7 +75,9 @@ impl Reading {
         let start = ages.elapsed;
         let end = ages.elapsed.saturating_add(micros.max(0));
         let clock_offset = ages.unix_micros.saturating_sub(start).min(self.unix_micros.saturating_sub(end));
-        (ages.elapsed, ages.uptime, ages.unix_micros) = (end, self.uptime, self.unix_micros);
+        ages.elapsed = end;
+        ages.uptime = self.uptime;
+        ages.unix_micros = self.unix_micros;
         if downtime > 0 || ages.intervals.last().is_none_or(|last| last.last_seq < self.committed) {
             ages.intervals.push(Interval { last_seq: self.committed, start, end, clock_offset, downtime });
         }
@@ -96,7 +98,8 @@ fn merge_intervals(intervals: &mut Vec<Interval>, now: i64) {
     if let Some((index, _)) = costs.min_by(|a, b| a.1.total_cmp(&b.1)) {
         let older = intervals.remove(index);
         let newer = &mut intervals[index];
-        (newer.start, newer.clock_offset) = (older.start, newer.clock_offset.min(older.clock_offset));
+        newer.start = older.start;
+        newer.clock_offset = newer.clock_offset.min(older.clock_offset);
         newer.downtime = newer.downtime.saturating_add(older.downtime);
     }
 }

@@ -90,7 +90,9 @@ impl<'a> ClaimedCursor<'a> {
             let lease = Lease::new(generation);
             self.edit(|slot| {
                 let claim = slot.get_or_insert_default();
-                (claim.generation, claim.exists, claim.is_pinned) = (Some(generation), true, true);
+                claim.generation = Some(generation);
+                claim.exists = true;
+                claim.is_pinned = true;
                 claim.leases.push(Arc::downgrade(&lease));
             });
             return Ok((cursor, lease));
@@ -130,7 +132,8 @@ impl<'a> ClaimedCursor<'a> {
         self.edit(|slot| {
             let claim = slot.get_or_insert_default();
             if claim.generation.is_none() {
-                (claim.generation, claim.exists) = (Some(generation), exists);
+                claim.generation = Some(generation);
+                claim.exists = exists;
             }
         });
         Ok(Condition { generation, exists, is_new: true })
@@ -191,7 +194,8 @@ impl<'a> ClaimedCursor<'a> {
                 claim.is_unsettled = result.is_err();
                 if pin {
                     claim.generation.get_or_insert(old.generation);
-                    (claim.exists, claim.is_pinned) = (true, true);
+                    claim.exists = true;
+                    claim.is_pinned = true;
                 }
                 // The caller knows of its own removal, but a consumer that has read the position does not.
                 if let Ok(new) = &result

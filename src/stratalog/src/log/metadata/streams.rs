@@ -99,14 +99,17 @@ impl Streams {
 
     /// Replaces the frozen changes with the table of the completed checkpoint.
     pub(crate) fn install(&mut self, table: StreamTable) {
-        (self.table, self.frozen, self.changed) = (table, None, None);
+        self.table = table;
+        self.frozen = None;
+        self.changed = None;
     }
 
     /// Replaces everything before `next_seq` with the table of another process's checkpoint.
     pub(crate) fn rebase(&mut self, table: StreamTable, next_seq: u64) {
         self.live.retain(|_, state| state.last_seq >= next_seq);
         self.live.shrink_to_fit();
-        (self.table, self.changed) = (table, None);
+        self.table = table;
+        self.changed = None;
     }
 
     /// Merges the frozen changes back after a failed checkpoint.

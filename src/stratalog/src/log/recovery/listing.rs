@@ -291,7 +291,8 @@ fn inspect_freed_segment(files: LogFiles<'_>, base: u64, state: &ControlState) -
         {
             return Ok(FreedContents::Live { stream, seq, position: frame_position });
         }
-        (expected_seq, position) = (frame.next_seq(), frame_position + frame.frame_bytes());
+        expected_seq = frame.next_seq();
+        position = frame_position + frame.frame_bytes();
     }
     // After an interrupted merge, a compacted file overlaps the following segments.
     let overlaps_next =

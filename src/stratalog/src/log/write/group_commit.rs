@@ -705,7 +705,8 @@ impl Appender {
         mem::forget(guard);
 
         let mut state = self.lock();
-        (state.target.active, state.header_buffer) = (active, encoded);
+        state.target.active = active;
+        state.header_buffer = encoded;
         drop(direct_write);
         if failure.is_some() || state.stopped.is_some() || !state.group.is_empty() {
             return self.finish_direct(state, header, failure);

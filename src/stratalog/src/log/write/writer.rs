@@ -151,7 +151,8 @@ impl GroupWriter {
                 telemetry::fsync_seconds(time.as_secs_f64());
                 self.signals.note_sync();
             }
-            (progress.bytes, progress.next_seq) = (end, next_seq);
+            progress.bytes = end;
+            progress.next_seq = next_seq;
         }
         Ok(())
     }
@@ -224,7 +225,8 @@ impl GroupWriter {
             active.file.write_at(chunk, start).map_err(|e| self.roll_back_write(active, e))?;
             // The pages may be clean now although they were not written, so the sync could still succeed.
             active.file.start_writeback(start, end).map_err(|e| WriteFailure::sync(active, e))?;
-            (rest, start) = (tail, end);
+            rest = tail;
+            start = end;
         }
         Ok(rest)
     }
@@ -573,7 +575,9 @@ mod tests {
         for rolls in [vec![roll(0, 2), roll(0, 3)], vec![roll(0, 2), roll(64, 3), roll(32, 4)]] {
             let log = open_log(Durability::Sync);
             let mut group = CommitGroup::default();
-            (group.bytes, group.rolls, group.next_seq) = (vec![0; 128], rolls, 9);
+            group.bytes = vec![0; 128];
+            group.rolls = rolls;
+            group.next_seq = 9;
             let progress = log.engine.appender.writer.write_group(&mut None, &group, Ok(()));
             let failure = progress.failure.unwrap();
             assert!(failure.poison && matches!(failure.error, Error::Internal(_)), "{}", failure.error);
@@ -625,7 +629,8 @@ mod tests {
             let len = filler.next_fill(5_000, end);
             assert_eq!(len > 0, end > filled_upto, "at position {end}");
             if len > 0 {
-                (filled_upto, fills) = (end + len, fills + 1);
+                filled_upto = end + len;
+                fills = fills + 1;
             }
             assert!(filled_upto >= end && filled_upto <= CAPACITY);
         }

@@ -41,7 +41,8 @@ impl Image {
                 Some(block) => chunk.copy_from_slice(&block[start..start + n]),
                 None => chunk.fill(0),
             }
-            (buffer, position) = (rest, position + n);
+            buffer = rest;
+            position = position + n;
         }
         len
     }
@@ -51,7 +52,8 @@ impl Image {
             let start = position % BLOCK_BYTES;
             let (chunk, rest) = bytes.split_at((BLOCK_BYTES - start).min(bytes.len()));
             self.bytes(position / BLOCK_BYTES)[start..start + chunk.len()].copy_from_slice(chunk);
-            (bytes, position) = (rest, position + chunk.len());
+            bytes = rest;
+            position = position + chunk.len();
         }
         self.len = self.len.max(position);
     }

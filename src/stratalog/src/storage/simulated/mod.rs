@@ -83,7 +83,8 @@ impl SimulatedStorage {
     /// Sets the clock, which may move backwards. Moving it beyond its highest value simulates the passage of time.
     pub fn set_clock(&self, unix_micros: i64) {
         let mut disk = self.disk.lock();
-        (disk.uptime, disk.clock) = (disk.uptime.max(disk.clock), unix_micros);
+        disk.uptime = disk.uptime.max(disk.clock);
+        disk.clock = unix_micros;
     }
 
     /// Captures the disk and the value of `progress` just before storage call number `call`.
