@@ -4,7 +4,7 @@
 //! records, except for the last batch of each stream. With thousands of streams, most batches are the last of theirs, so
 //! a frame is read only if the answer depends on it.
 
-use super::usage::{LiveBatch, LiveRanges, SegmentUsage};
+use super::usage::{LiveBatch, LiveRanges, SegmentUsage, end_of_run};
 use super::view::Frame;
 use super::{OpenSegment, SegmentIndex, View};
 use crate::error::Result;
@@ -130,7 +130,7 @@ impl<'a> Batches<'a> {
         if batch.records.is_some() || live.overlaps_offsets(first, first) {
             return Ok(true);
         }
-        Ok(live.overlaps(first, self.segment.end_of_run(&batch.stream, batch.position, live)?))
+        Ok(live.overlaps(first, end_of_run(self.segment, &batch.stream, batch.position, live)?))
     }
 
     /// Returns the last record of `batch`, or `None` if the frame is corrupt or does not match the index.

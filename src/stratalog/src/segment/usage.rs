@@ -5,11 +5,15 @@
 
 use std::ops::Range;
 
-use super::Segment;
+use super::{OpenSegment, Segment};
 use crate::error::Result;
 use crate::format::control::Point;
 use crate::format::frame::FrameHeader;
+use crate::format::index::{Entries, Run};
 use crate::ids::StreamId;
+
+/// The number of runs fetched per index lookup.
+const RUNS_PER_PAGE: usize = 64;
 
 /// The live records among those stored in one stream's frames.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -147,12 +151,12 @@ impl LivenessCheck {
             *self = LivenessCheck { salt: open.salt(), ..LivenessCheck::default() };
         }
         loop {
-            let runs = open.run_extents(self.dead_runs)?;
+            let runs = RunExtent::page(&open, self.dead_runs)?;
             if runs.is_empty() {
                 return Ok(!open.has_unindexed_frames()?);
             }
             for mut run in runs {
-                run.last = open.end_of_run(&run.stream, run.last_batch, &live_ranges(&run.stream))?;
+                run.last = end_of_run(&open, &run.stream, run.last_batch, &live_ranges(&run.stream))?;
                 if run.is_live(&live_ranges) {
                     self.pinned_by = Some(run);
                     return Ok(false);
@@ -165,7 +169,7 @@ impl LivenessCheck {
 
 /// The range of records that a stream has in a segment, and the position of its last frame.
 #[derive(Debug)]
-pub(super) struct RunExtent {
+struct RunExtent {
     stream: StreamId,
     first_log_offset: u64,
     last_batch: u64,
@@ -173,12 +177,36 @@ pub(super) struct RunExtent {
 }
 
 impl RunExtent {
-    pub(super) fn new(stream: StreamId, first_log_offset: u64, last_batch: u64) -> Self {
-        RunExtent { stream, first_log_offset, last_batch, last: Point::default() }
+    /// Returns the extents of one page of the runs in `segment`, starting at index `skip`.
+    fn page(segment: &OpenSegment, skip: usize) -> Result<Vec<RunExtent>> {
+        let extent = |Run { stream, first_log_offset, frames }: Run<Entries<'_>>| {
+            Some(RunExtent {
+                stream,
+                first_log_offset,
+                last_batch: frames.last()?.position(),
+                last: Point::default(),
+            })
+        };
+        segment.with_index(|index| index.runs(skip, RUNS_PER_PAGE).into_iter().filter_map(extent).collect())
     }
 
     fn is_live(&self, live_ranges: &impl Fn(&StreamId) -> LiveRanges) -> bool {
         live_ranges(&self.stream).overlaps(self.first_log_offset, self.last)
+    }
+}
+
+/// Returns the last record of a stream in `segment`, or an upper bound. The index has only the position of its
+/// `last` batch. A corrupt batch yields [`Point::MAX`], which keeps it live.
+pub(super) fn end_of_run(
+    segment: &OpenSegment,
+    stream: &StreamId,
+    last: u64,
+    live: &LiveRanges,
+) -> Result<Point> {
+    match segment.end_of_batch(stream, last) {
+        // A bad block must not pin a segment once the stream is purged beyond it.
+        Err(error) if error.is_unreadable() && live.purged.seq >= segment.end_seq() => Ok(live.purged),
+        end => Ok(end?.unwrap_or(Point::MAX)),
     }
 }
 

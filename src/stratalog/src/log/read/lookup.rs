@@ -11,7 +11,7 @@ use crate::log::read::Record;
 use crate::log::read::locate::{Located, locate};
 use crate::log::read::reader::Reader;
 use crate::log::read::source::RecordSource;
-use crate::segment::{OpenSegment, Segment, View, search_first};
+use crate::segment::{OpenSegment, Segment, View, by_time, search_first};
 
 /// Implements [`Log::record`](crate::Log::record).
 pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option<Record>> {
@@ -115,7 +115,7 @@ pub(crate) fn first_seq_id_since(source: &Arc<RecordSource>, unix_micros: i64) -
     let next_seq = source.committed().next();
     let result = search(source, unix_micros, 0..=u64::MAX, |segment| {
         let mut first_live = None;
-        segment.batch_since(unix_micros, |header| {
+        by_time::batch_since(segment, unix_micros, |header| {
             first_live = source.metadata.read().live_ranges(&header.stream).first_live_in(header);
             first_live.is_some()
         })?;
@@ -140,7 +140,7 @@ pub(crate) fn first_log_offset_since(
         // A fork's inherited records are stored in its ancestors' frames. They are older, so they come first.
         let part = source.metadata.part(stream, after + 1);
         let result = search(source, unix_micros, first_seq..=part.upto.seq.min(last_seq), |segment| {
-            segment.log_offset_since(&part.stream, unix_micros, after)
+            by_time::log_offset_since(segment, &part.stream, unix_micros, after)
         })?;
         let result = result.filter(|offset| *offset <= part.upto.log_offset);
         if result.is_some() || part.upto == Point::MAX {
@@ -153,7 +153,7 @@ pub(crate) fn first_log_offset_since(
 
 /// Returns the SeqId of the first batch appended at or after `unix_micros`, including purged batches.
 pub(crate) fn first_batch_since(source: &RecordSource, unix_micros: i64) -> Result<Option<u64>> {
-    let first = |segment: &OpenSegment| segment.batch_since(unix_micros, |_| true);
+    let first = |segment: &OpenSegment| by_time::batch_since(segment, unix_micros, |_| true);
     Ok(search(source, unix_micros, 0..=u64::MAX, first)?.map(|batch| batch.header.first_seq))
 }
 
