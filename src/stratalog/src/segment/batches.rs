@@ -82,6 +82,12 @@ impl<'a> Batches<'a> {
         })
     }
 
+    /// Keeps only the batches of the streams that satisfy `is_wanted`.
+    pub(crate) fn only(mut self, is_wanted: impl Fn(&StreamId) -> bool) -> Self {
+        self.runs.retain(|run| is_wanted(&run.stream));
+        self
+    }
+
     /// Returns each stream, with its batches in order.
     pub(crate) fn by_stream(
         &self,

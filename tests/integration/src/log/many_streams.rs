@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage};
-use stratalog::{CompactOptions, Durability, Log, Maintenance, Options, ReadMode, Retention};
+use stratalog::{CompactOptions, Durability, Log, LogOffset, Maintenance, Options, ReadMode, Retention};
 use testkit::clock::ClockedStorage;
 use testkit::wrapped::{Gate, Hooks, WrappedStorage};
 use testkit::*;
@@ -80,16 +80,34 @@ fn one_purge_does_not_read_a_header_for_each_stream() {
 
 #[test]
 fn short_session_does_not_measure_a_log_that_is_within_its_limit() {
-    let options = positioned_options().retention_up_to_cursors(Retention::new().max_log_bytes(1 << 30));
-    let storage = counted(MemoryStorage::new());
-    for batches in [4 * STREAMS, 1] {
-        storage.take_reads();
-        let log = open(&options, &storage);
-        append_round_robin(&log, batches, 1);
-        log.close().unwrap();
+    for limit in [Retention::new().max_log_bytes(1 << 30), Retention::new().max_stream_bytes(1 << 30)] {
+        let storage = counted(MemoryStorage::new());
+        for batches in [4 * STREAMS, 1] {
+            storage.take_reads();
+            let log = open(&positioned_options().retention_up_to_cursors(limit), &storage);
+            append_round_robin(&log, batches, 1);
+            log.close().unwrap();
+        }
+        let reads = storage.take_reads();
+        assert!(reads < 50, "{reads} reads under {limit:?}");
     }
-    let reads = storage.take_reads();
-    assert!(reads < 50, "{reads} reads");
+}
+
+#[test]
+fn purge_of_one_stream_does_not_make_a_round_measure_the_others() {
+    let storage = counted(MemoryStorage::new());
+    let limit = Retention::new().max_log_bytes(3_500_000);
+    let log = open(&positioned_options().retention_up_to_cursors(limit), &storage);
+    append_round_robin(&log, 4 * STREAMS, 1);
+    (0..3).for_each(|_| log.run_maintenance().unwrap());
+    // The first of these has records in every segment, and the second is new.
+    for tenant in [7, 5_000, 7, 5_000].map(|n| log.stream(stream(n))) {
+        tenant.purge(tenant.append(["consumed"]).unwrap().first_seq_id).unwrap();
+        storage.take_reads();
+        log.run_maintenance().unwrap();
+        let reads = storage.take_reads();
+        assert!(reads < 100, "{reads} reads");
+    }
 }
 
 #[test]
@@ -130,18 +148,24 @@ fn incremental_rounds_keep_as_much_as_a_fresh_one() {
         let limit = Retention::new().max_log_bytes(random.u64(20_000..300_000));
         let incremental = open(&manual_options().retention_up_to_cursors(limit), &MemoryStorage::new());
         let fresh = open(&manual_options(), &MemoryStorage::new());
+        let mut streams = 20;
         for step in 0..400 {
-            let id = stream(random.u128(..20));
+            let id = stream(random.u128(..streams));
             let records = batch(step, random.u64(1..4), random.usize(8..3_000));
             let action = random.u8(..20);
+            let choice = random.usize(..1_000);
             for log in [&incremental, &fresh] {
                 log.stream(id).append(&records).unwrap();
+                let seq_ids: Vec<_> = log.stream(id).read(..).unwrap().map(|r| r.unwrap().seq_id).collect();
                 match action {
                     0 => log.stream(id).delete().unwrap(),
                     1 => _ = log.stream(id).purge(log.committed()).unwrap(),
+                    2..6 => _ = log.stream(id).purge(seq_ids[choice % seq_ids.len()]).unwrap(),
+                    6 => _ = log.stream(id).fork(stream(streams), LogOffset(1)).unwrap(),
                     _ => {}
                 }
             }
+            streams += u128::from(action == 6);
             if random.u8(..4) == 0 {
                 // Maintenance writes a witness, which the index cannot tell from a batch that it follows directly.
                 for log in [&incremental, &fresh] {
@@ -150,7 +174,7 @@ fn incremental_rounds_keep_as_much_as_a_fresh_one() {
                 incremental.run_maintenance().unwrap();
                 fresh.apply_retention(&limit, None).unwrap();
                 fresh.run_maintenance().unwrap();
-                let remaining = |log| (0..20).map(|n| log_offsets(log, stream(n))).collect::<Vec<_>>();
+                let remaining = |log| (0..streams).map(|n| log_offsets(log, stream(n))).collect::<Vec<_>>();
                 assert_eq!(remaining(&incremental), remaining(&fresh), "seed {seed}, step {step}");
             }
         }
@@ -267,7 +291,7 @@ fn long_round_does_not_delay_syncs_or_preallocation() {
     let (log, storage) =
         reopened_log(&small_options().durability(Durability::Buffered(Some(Duration::from_millis(5)))));
     storage.gate.close();
-    log.set_retention_up_to_cursors(Retention::new().max_stream_bytes(1 << 30)).unwrap();
+    log.set_retention_up_to_cursors(Retention::new().max_stream_bytes(20_000)).unwrap();
     storage.gate.wait_until_blocked();
     for _ in 0..3 {
         let last = fill(&log, stream(2), 20);

@@ -1,6 +1,6 @@
 //! Size accounting for [`Retention::max_log_bytes`](crate::Retention::max_log_bytes).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use crate::error::Result;
@@ -16,17 +16,45 @@ use crate::segment::{Batches, LiveBatch, LiveRanges, Segment};
 /// is deleted or unreadable during the scan can only make retention keep more, never less.
 #[derive(Debug, Default)]
 pub(super) struct LogSize {
-    /// The sizes of the segments in which nothing has been purged since they were measured, by [`Segment::id`].
+    /// The sizes of the segments that have been measured, by [`Segment::id`].
     segments: HashMap<u64, SegmentSize>,
-    /// The SeqId up to which each stream was purged or marked when those sizes were last validated.
-    purged: HashMap<StreamId, u64, foldhash::fast::RandomState>,
+    /// The records that those sizes count.
+    live: LiveRecords,
     /// Records before this SeqId exceed the limit.
     cutoff: u64,
+}
+
+/// A snapshot of the live ranges of the streams that are purged or marked. All records of the others are live.
+#[derive(Debug, Default)]
+struct LiveRecords(HashMap<StreamId, LiveRanges, foldhash::fast::RandomState>);
+
+impl LiveRecords {
+    fn new(metadata: &Metadata, marks: &Marks) -> Self {
+        let mut streams: Vec<_> = metadata.read().purge_points().map(|(stream, _)| stream).collect();
+        streams.extend(marks.keys());
+        let marked = |stream: &StreamId| marks.get(stream).copied().unwrap_or_default();
+        // The lock is released after each stream, so that commits can continue.
+        let live_ranges = |stream| (stream, metadata.read().live_ranges_after(&stream, marked));
+        LiveRecords(streams.into_iter().map(live_ranges).collect())
+    }
+
+    fn of(&self, stream: &StreamId) -> LiveRanges {
+        self.0.get(stream).cloned().unwrap_or_default()
+    }
+
+    /// Returns the streams whose records from SeqId `start` on may be live in only one of the two snapshots.
+    fn changed_since(&self, earlier: &LiveRecords, start: u64) -> HashSet<StreamId> {
+        let has_changed = |stream: &StreamId| self.of(stream) != earlier.of(stream);
+        let candidates = self.0.iter().filter(|(_, live)| live.purged.seq >= start);
+        candidates.map(|(stream, _)| *stream).filter(has_changed).collect()
+    }
 }
 
 /// The live data in a segment, up to some position.
 #[derive(Debug, Default)]
 struct SegmentSize {
+    /// The batches before this position exceed the limit, and no longer count.
+    start_position: u64,
     /// The SeqId and the position up to which the segment has been measured.
     end_seq: u64,
     end_position: u64,
@@ -39,16 +67,35 @@ struct SegmentSize {
 
 impl SegmentSize {
     /// Adds the batches that have not been measured yet.
-    fn extend(&mut self, segment: &Segment, live_ranges: impl Fn(&StreamId) -> LiveRanges) -> Result<()> {
+    fn extend(&mut self, segment: &Segment, live: &LiveRecords) -> Result<()> {
         let end_seq = segment.end_seq();
         if self.end_seq < end_seq {
             let open = segment.open_uncached()?;
             let batches = Batches::starting_at(&open, self.end_position)?;
-            let live = batches.live(live_ranges)?;
+            let live = batches.live(|stream| live.of(stream))?;
             self.end_seq = end_seq;
             self.end_position = batches.end_position;
-            self.live_bytes += live.iter().map(|batch| batch.bytes).sum::<u64>();
+            self.live_bytes += total_bytes(&live);
             self.batches.extend(live);
+        }
+        Ok(())
+    }
+
+    /// Measures the `changed` batches again, which were counted according to `before`.
+    fn update(&mut self, changed: &Batches<'_>, before: &LiveRecords, after: &LiveRecords) -> Result<()> {
+        let counted = |live: &LiveRecords| {
+            let mut batches = changed.live(|stream| live.of(stream))?;
+            batches.retain(|batch| (self.start_position..self.end_position).contains(&batch.position));
+            Result::<_>::Ok(batches)
+        };
+        let removed = counted(before)?;
+        let added = counted(after)?;
+        self.live_bytes = (self.live_bytes + total_bytes(&added)).saturating_sub(total_bytes(&removed));
+        if !self.is_summary {
+            let position = |batch: &LiveBatch| batch.position;
+            self.batches.retain(|batch| removed.binary_search_by_key(&batch.position, position).is_err());
+            self.batches.extend(added);
+            self.batches.sort_by_key(position);
         }
         Ok(())
     }
@@ -69,6 +116,7 @@ impl SegmentSize {
                 && total + batch.bytes > limit
                 && let Some(last) = open.end_of_batch(&batch.stream, batch.position)?
             {
+                self.start_position = batch.position + 1;
                 self.batches.drain(..=index);
                 self.live_bytes = kept_bytes;
                 return Ok(Some(last.seq + 1));
@@ -77,6 +125,10 @@ impl SegmentSize {
         }
         Ok(None)
     }
+}
+
+fn total_bytes(batches: &[LiveBatch]) -> u64 {
+    batches.iter().map(|batch| batch.bytes).sum()
 }
 
 impl LogSize {
@@ -90,16 +142,8 @@ impl LogSize {
         marks: &Marks,
         skipped: &mut SkippedSegments,
     ) -> Result<u64> {
-        // Measuring takes a read for each stream in each segment, which a log that is clearly within its limit is spared.
-        if source.store.segments.used_bytes()? <= limit {
-            return Ok(self.cutoff);
-        }
         let segments = source.store.segments();
-        self.invalidate(&segments, &source.metadata, marks);
-        let live_ranges = |stream: &StreamId| {
-            let marked = |stream: &StreamId| marks.get(stream).copied().unwrap_or_default();
-            source.metadata.read().live_ranges_after(stream, marked)
-        };
+        self.apply_purges(source, &segments, LiveRecords::new(&source.metadata, marks));
         let mut total = 0;
         for segment in segments.iter().rev().filter(|segment| !segment.is_empty()) {
             if segment.end_seq() <= self.cutoff {
@@ -113,13 +157,13 @@ impl LogSize {
                 continue;
             }
             let mut size = self.segments.remove(&segment.id()).unwrap_or_default();
-            let result = size.extend(segment, live_ranges).and_then(|()| {
+            let result = size.extend(segment, &self.live).and_then(|()| {
                 if total + size.live_bytes <= limit {
                     return Ok(None);
                 }
                 if size.is_summary {
                     size = SegmentSize::default();
-                    size.extend(segment, live_ranges)?;
+                    size.extend(segment, &self.live)?;
                 }
                 size.truncate(segment, total, limit)
             });
@@ -141,23 +185,41 @@ impl LogSize {
         Ok(self.cutoff)
     }
 
-    /// Evicts the segments that are gone, or in which records after the cutoff were purged or marked since the last call.
-    fn invalidate(&mut self, segments: &[Arc<Segment>], metadata: &Metadata, marks: &Marks) {
-        let current = segments.iter().filter(|segment| segment.end_seq() > self.cutoff);
-        self.segments = current.filter_map(|segment| self.segments.remove_entry(&segment.id())).collect();
-        let state = metadata.read();
-        let points = state.purge_points().chain(marks.iter().map(|(stream, point)| (*stream, *point)));
-        for (stream, point) in points.filter(|(_, point)| point.seq >= self.cutoff) {
-            let previous = self.purged.entry(stream).or_default();
-            if point.seq > *previous {
-                // Inherited records keep their SeqIds, so this range also covers them.
-                let first = segments.partition_point(|segment| segment.end_seq() <= *previous + 1);
-                for segment in segments.iter().skip(first).take_while(|segment| segment.base() <= point.seq) {
-                    self.segments.remove(&segment.id());
+    /// Makes the sizes count the `live` records. This reads only the batches of the streams that have changed.
+    fn apply_purges(&mut self, source: &RecordSource, segments: &[Arc<Segment>], live: LiveRecords) {
+        let before = std::mem::replace(&mut self.live, live);
+        let current = segments.iter().rev().take_while(|segment| segment.end_seq() > self.cutoff);
+        self.segments =
+            current.clone().filter_map(|segment| self.segments.remove_entry(&segment.id())).collect();
+        if self.segments.is_empty() {
+            return;
+        }
+        let mut changed = self.live.changed_since(&before, self.cutoff);
+        for segment in current {
+            let is_affected = |stream: &StreamId| {
+                let before = before.of(stream);
+                let was_dead = before.forks.is_empty() && segment.end_seq() <= before.purged.seq + 1;
+                !was_dead && segment.base() <= self.live.of(stream).purged.seq
+            };
+            if !changed.iter().any(is_affected) {
+                continue;
+            }
+            let result = segment.open_uncached().and_then(|open| {
+                let batches = Batches::of(&open)?.only(|stream| changed.contains(stream));
+                // Older segments have nothing of a stream that was live, once its first live record has been passed.
+                for first in batches.by_stream().filter_map(|(_, mut batches)| batches.next()) {
+                    if first.first_log_offset <= before.of(&first.stream).first_live(1) {
+                        changed.remove(&first.stream);
+                    }
                 }
-                *previous = point.seq;
+                let size = self.segments.get_mut(&segment.id());
+                size.map_or(Ok(()), |size| size.update(&batches, &before, &self.live))?;
+                source.is_replaced(segment)
+            });
+            // The scan measures such a segment from its start, and reports an error that persists.
+            if !matches!(result, Ok(false)) {
+                self.segments.remove(&segment.id());
             }
         }
-        self.purged.retain(|_, seq| *seq >= self.cutoff);
     }
 }

@@ -145,11 +145,18 @@ impl Round<'_> {
             self.enforcement.marked_end = 0;
         }
         self.mark_before(expired_end)?;
-        if let Some(limit) = self.enforcement.retention.max_stream_bytes {
+        // Measuring takes a read for each stream in each segment, which a log that is clearly within a limit is spared.
+        let Retention { max_stream_bytes, max_log_bytes, .. } = self.enforcement.retention;
+        let segments = &self.source.store.segments;
+        if let Some(limit) = max_stream_bytes
+            && segments.used_bytes()? > limit
+        {
             stream_sizes.update(self.source, &mut self.enforcement.skipped)?;
             self.mark_by_stream_size(stream_sizes, limit)?;
         }
-        if let Some(limit) = self.enforcement.retention.max_log_bytes {
+        if let Some(limit) = max_log_bytes
+            && segments.used_bytes()? > limit
+        {
             let Enforcement { log_size, marks, skipped, .. } = self.enforcement;
             let cutoff = log_size.cutoff(self.source, limit, marks, skipped)?;
             self.mark_before(cutoff)?;
