@@ -162,9 +162,9 @@ fn golden_logs_use_every_code() {
         ("loss markers", [1].into()),
         ("control kinds", codes(block("format/control.rs", "enum ControlKind {"))),
         ("operations", Operation::ALL.map(Operation::code).into()),
-        ("encodings", codes(block("ingest/codec/encode.rs", "match record.encoding {"))),
-        ("record fields", codes(block("ingest/codec/mod.rs", "mod flag {"))),
-        ("metadata types", codes(block("ingest/codec/mod.rs", "mod tag {"))),
+        ("encodings", codes(block("record/codec/encode.rs", "match record.encoding {"))),
+        ("record fields", codes(block("record/codec/mod.rs", "mod flag {"))),
+        ("metadata types", codes(block("record/codec/mod.rs", "mod tag {"))),
     ];
     assert_eq!(used.0, declared.into(), "a new code needs a new format version and a golden log");
 }

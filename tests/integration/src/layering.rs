@@ -30,9 +30,30 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("stream", &["hub", "log", "pool", "batch", "sync", "error", "ids"]),
     ("admin", &["log", "error", "ids"]),
     ("hub", &["log", "pool", "telemetry", "batch", "options", "sync", "error", "ids"]),
+    ("record", &["log", "ids"]),
+    ("outcome", &["record", "hub", "log", "sync", "error", "ids"]),
+    (
+        "backend",
+        &["outcome", "stream", "pool", "hub", "log", "telemetry", "batch", "options", "sync", "error", "ids"],
+    ),
     (
         "ingest",
-        &["stream", "pool", "hub", "log", "telemetry", "storage", "batch", "options", "sync", "error", "ids"],
+        &[
+            "backend",
+            "outcome",
+            "record",
+            "stream",
+            "pool",
+            "hub",
+            "log",
+            "telemetry",
+            "storage",
+            "batch",
+            "options",
+            "sync",
+            "error",
+            "ids",
+        ],
     ),
     ("check", &["log", "segment", "format", "storage", "batch", "options", "error", "ids"]),
     ("snapshot", &["check", "log", "segment", "storage", "options", "error"]),
@@ -94,7 +115,7 @@ fn modules_depend_only_on_lower_layers() {
         let allowed = LAYERS.iter().find(|(name, _)| *name == module).map(|(_, dependencies)| *dependencies);
         let allowed = allowed.unwrap_or_else(|| panic!("{}: add {module} to LAYERS", source.name));
         for imported in source.imports_from(&[]) {
-            let imported = layer(exports.get(&imported).unwrap_or(&imported));
+            let imported = exports.get(&imported).unwrap_or(&imported).as_str();
             assert!(
                 imported == module || allowed.contains(&imported),
                 "{} uses `{imported}`, which is not a layer below `{module}`",
@@ -163,11 +184,6 @@ fn format_has_no_io_or_concurrency() {
     }
 }
 
-/// Returns the layer of a top-level module. `backend` is the storage half of the ingest layer.
-fn layer(module: &str) -> &str {
-    if module == "backend" { "ingest" } else { module }
-}
-
 struct Source {
     /// The path relative to `src`.
     name: String,
@@ -179,7 +195,7 @@ impl Source {
     /// Returns the top-level module, or `None` for `lib.rs`, which may depend on everything.
     fn module(&self) -> Option<String> {
         let first = self.name.split('/').next()?.trim_end_matches(".rs");
-        (first != "lib").then(|| layer(first).to_owned())
+        (first != "lib").then(|| first.to_owned())
     }
 
     /// Returns the names imported from an enclosing module, through `crate::` or a chain of `super::`.

@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use super::{Backend, CursorState, CursorUpdate, ReadFrom, StatusCache};
 use crate::hub::{Feed, FeedReader};
-use crate::ingest::{self, CollectionStatus};
 use crate::log::metadata::claims::{Claims, CursorStore};
+use crate::outcome::{self, CollectionStatus};
 use crate::{CommitObserver, ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
 
 /// A feed that serves the hub's non-blocking queries from a [`StatusCache`].
@@ -23,11 +23,11 @@ impl CachedFeed {
     ///
     /// A server that also rejects a status query no longer accepts our credentials. That can be fixed, so it
     /// is reported as an outage and the subscription keeps retrying.
-    fn request<T>(&self, id: StreamId, request: impl Fn() -> ingest::Result<T>) -> ingest::Result<T> {
+    fn request<T>(&self, id: StreamId, request: impl Fn() -> outcome::Result<T>) -> outcome::Result<T> {
         match request() {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => {
                 self.backend.check_open()?;
-                self.backend.collection(id).map_err(|error| ingest::Error::Unreachable {
+                self.backend.collection(id).map_err(|error| outcome::Error::Unreachable {
                     address: self.backend.info().address.clone(),
                     reason: error.to_string(),
                 })?;

@@ -20,13 +20,13 @@ pub(crate) use feed::CachedFeed;
 pub(crate) use local::LocalBackend;
 
 pub use crate::batch::AppendOptions;
-use crate::ingest::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 use crate::log::stats::CompactReport;
 pub use crate::log::{CursorState, CursorUpdate, MIGRATED};
+use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
     Record, Retention, SeqId, StreamId,

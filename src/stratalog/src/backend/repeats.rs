@@ -4,7 +4,7 @@ use std::future;
 use std::time::Duration;
 
 use super::{AppendOptions, Backend, ConditionSupport, ReadFrom};
-use crate::ingest::{Error, PendingSubmit, Result};
+use crate::outcome::{Error, PendingSubmit, Result};
 use crate::sync::Instant;
 use crate::{Appended, Batch, Condition, Error as LogError, LogOffset, StreamId};
 

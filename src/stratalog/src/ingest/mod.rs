@@ -28,42 +28,31 @@
 //! ```
 
 mod admin;
-mod codec;
 mod collection;
 mod condition;
 mod cursor;
-mod error;
 mod handle;
 #[cfg(feature = "json")]
 mod json;
-mod log_record;
 mod operations;
 mod options;
-mod pending;
-mod record;
-mod status;
 mod traits;
 
 pub use crate::log::cancellation::Cancellation;
+pub use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
+pub use crate::record::{
+    DecodeError, DuplicateKeyError, Embedding, EmbeddingRef, EmbeddingView, EncodeError, Encoding, LogRecord,
+    MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES, Metadata, MetadataValue,
+    MetadataView, NotARecord, Operation, OperationRecord, OperationRef, RECORD_VERSION, RecordView,
+    SparseVector, SparseVectorError, ValueView,
+};
 #[doc(hidden)]
 pub use admin::Admin;
-pub use codec::{
-    DecodeError, EmbeddingView, EncodeError, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES,
-    MAX_PAYLOAD_BYTES, MetadataView, RECORD_VERSION, RecordView, ValueView,
-};
 pub use collection::{Collection, LogRecords};
 pub use cursor::CollectionCursor;
-pub use error::{Error, Result};
 pub use handle::Ingest;
 #[cfg(feature = "json")]
 pub use json::{Envelope, JsonError, JsonLine, parse_line, parse_metadata, write_line, write_metadata};
-pub use log_record::{LogRecord, NotARecord};
 pub use operations::Operations;
 pub use options::IngestOptions;
-pub use pending::PendingSubmit;
-pub use record::{
-    DuplicateKeyError, Embedding, EmbeddingRef, Encoding, Metadata, MetadataValue, Operation,
-    OperationRecord, OperationRef, SparseVector, SparseVectorError,
-};
-pub use status::{CollectionInfo, CollectionStatus, IngestStatus};
 pub use traits::{Consume, Consumer, Producer};

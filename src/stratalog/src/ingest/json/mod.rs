@@ -35,7 +35,7 @@ mod write;
 pub use parse::{parse_line, parse_metadata};
 pub use write::{write_line, write_metadata};
 
-use super::record::OperationRecord;
+use crate::record::OperationRecord;
 
 /// A parsed line: a record and, optionally, its position in a log.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{JsonError, JsonLine};
-use crate::ingest::record::{
+use crate::record::{
     Embedding, Encoding, Metadata, MetadataValue, Operation, OperationRecord, SparseVector,
     find_duplicate_key,
 };

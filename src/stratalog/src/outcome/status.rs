@@ -47,7 +47,7 @@ impl CollectionStatus {
     }
 }
 
-/// An entry in a [listing](super::Ingest::collections) of collections.
+/// An entry in a [listing](crate::ingest::Ingest::collections) of collections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CollectionInfo {
@@ -67,7 +67,7 @@ impl CollectionInfo {
     }
 }
 
-/// The status of an [`Ingest`](super::Ingest) and its log.
+/// The status of an [`Ingest`](crate::ingest::Ingest) and its log.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct IngestStatus {

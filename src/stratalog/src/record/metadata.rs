@@ -29,7 +29,7 @@ impl Metadata {
     }
 
     /// Creates a map from entries whose keys are already known to be unique.
-    pub(in crate::ingest) fn from_entries_unchecked(entries: Vec<(String, MetadataValue)>) -> Self {
+    pub(crate) fn from_entries_unchecked(entries: Vec<(String, MetadataValue)>) -> Self {
         Metadata { entries }
     }
 
@@ -91,10 +91,10 @@ impl IntoIterator for Metadata {
 }
 
 /// Up to this many keys, comparing all pairs is faster than sorting, and the decoder does not allocate.
-pub(in crate::ingest) const MAX_LINEAR_SCAN_KEYS: usize = 16;
+pub(crate) const MAX_LINEAR_SCAN_KEYS: usize = 16;
 
 /// Returns the position of a duplicate among `(key, position)` pairs. May reorder the slice.
-pub(in crate::ingest) fn find_duplicate_key<K: Ord>(keys: &mut [(K, usize)]) -> Option<usize> {
+pub(crate) fn find_duplicate_key<K: Ord>(keys: &mut [(K, usize)]) -> Option<usize> {
     if keys.len() <= MAX_LINEAR_SCAN_KEYS {
         let is_duplicate = |(index, (key, _)): &(usize, &(K, usize))| {
             keys.iter().take(*index).any(|(earlier, _)| earlier == key)
@@ -240,7 +240,7 @@ impl SparseVector {
     }
 
     /// Creates a sparse vector from parts that have already been validated.
-    pub(in crate::ingest) fn from_parts_unchecked(
+    pub(crate) fn from_parts_unchecked(
         indices: Vec<u32>,
         values: Vec<f32>,
         tokens: Option<Vec<String>>,

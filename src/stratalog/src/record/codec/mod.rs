@@ -57,7 +57,7 @@ mod encode;
 pub use decode::{EmbeddingView, MetadataView, RecordView, ValueView};
 pub(super) use encode::{encode, encoded_bytes};
 
-use super::record::Encoding;
+use crate::record::Encoding;
 
 /// The current format version, stored in the first byte of every encoded record.
 pub const RECORD_VERSION: u8 = 1;

@@ -4,7 +4,7 @@ use crate::ids::{LogOffset, SeqId, StreamName};
 use crate::log::Record;
 
 use super::codec::{DecodeError, RecordView};
-use super::record::OperationRecord;
+use crate::record::OperationRecord;
 
 /// An operation record and its position in the log.
 ///
@@ -59,7 +59,7 @@ pub struct NotARecord {
 }
 
 /// Decodes a record, and reports its position if it is invalid.
-pub(super) fn decode_located(stream: &StreamName, record: Record) -> Result<LogRecord, NotARecord> {
+pub(crate) fn decode_located(stream: &StreamName, record: Record) -> Result<LogRecord, NotARecord> {
     let Record { seq_id, log_offset, .. } = record;
     LogRecord::decode(record).map_err(|source| NotARecord {
         stream: stream.clone(),
@@ -72,7 +72,7 @@ pub(super) fn decode_located(stream: &StreamName, record: Record) -> Result<LogR
 /// Replaces the contents of `buffer` with the longest decodable prefix of `records`.
 ///
 /// Fails only if the first record is invalid, so that a consumer receives all records before an invalid one.
-pub(super) fn decode_prefix(
+pub(crate) fn decode_prefix(
     stream: &StreamName,
     records: impl IntoIterator<Item = Record>,
     buffer: &mut Vec<LogRecord>,

@@ -1,13 +1,21 @@
 //! Operation records, each of which describes one change to a collection.
 
+mod codec;
+mod log_record;
 mod metadata;
 
+pub use codec::{
+    DecodeError, EmbeddingView, EncodeError, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES,
+    MAX_PAYLOAD_BYTES, MetadataView, RECORD_VERSION, RecordView, ValueView,
+};
+pub use log_record::{LogRecord, NotARecord};
+pub(crate) use log_record::{decode_located, decode_prefix};
 pub use metadata::{DuplicateKeyError, Metadata, MetadataValue, SparseVector, SparseVectorError};
-pub(super) use metadata::{MAX_LINEAR_SCAN_KEYS, find_duplicate_key};
+pub(crate) use metadata::{MAX_LINEAR_SCAN_KEYS, find_duplicate_key};
 
 use std::fmt;
 
-use super::codec::{EncodeError, encode, encoded_bytes};
+use codec::{encode, encoded_bytes};
 
 /// The kind of change that a record makes. Corresponds to Chroma's `Operation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -290,7 +298,7 @@ impl OperationRecord {
         Self::new(Operation::Delete, id)
     }
 
-    /// Returns the record's ID, as [`RecordView::id`](super::RecordView::id) does for a record that was read.
+    /// Returns the record's ID, as [`RecordView::id`] does for a record that was read.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
@@ -434,7 +442,7 @@ impl<'a> OperationRef<'a> {
     }
 
     /// Checks that `encoding` matches the embedding, if there is one.
-    pub(in crate::ingest) fn check_encoding(&self) -> Result<(), EncodeError> {
+    pub(crate) fn check_encoding(&self) -> Result<(), EncodeError> {
         match self.embedding.map(|embedding| embedding.encoding()) {
             Some(expected) if self.encoding != Some(expected) => {
                 Err(EncodeError::Encoding { expected, found: self.encoding })

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{EncodeError, NotARecord};
 use crate::error::{Error as LogError, ErrorKind};
 use crate::ids::{LogOffset, SeqId, StreamName};
+use crate::record::{EncodeError, NotARecord};
 
 /// A `Result` whose error type defaults to the ingest [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -119,7 +119,7 @@ impl Error {
 
     /// Makes an error about the collection `name` identify it as the caller did.
     #[cold]
-    pub(super) fn named(mut self, name: &StreamName) -> Error {
+    pub(crate) fn named(mut self, name: &StreamName) -> Error {
         match self {
             Error::Log(error) => return Error::Log(error.named(name)),
             Error::IdConflict { ref mut stream, .. } if stream.id() == name.id() => stream.clone_from(name),
