@@ -1,4 +1,10 @@
 //! Chooses a start position that leaves no gap in a subscription.
+//!
+//! A position is the SeqId of the last record that is not to be delivered. Delivery starts after the later of two:
+//!
+//! * The *saved* position is how far earlier runs got, according to the cursor and the output file. Records reach
+//!   the file before the cursor moves, so the cursor may be behind the file, but being ahead of it is a gap.
+//! * The *requested* position comes from `--from` or `--since`, which exclude each other.
 
 use std::path::Path;
 
@@ -55,7 +61,7 @@ pub(super) fn persist_cursor(
     Ok(())
 }
 
-/// Returns the latest of the positions given by the cursor, the output file, `--from` and `--since`.
+/// Returns the first record to deliver, which follows both the saved and the requested position.
 pub(super) fn resolve(
     args: &Args,
     log: &Ingest,
@@ -63,45 +69,81 @@ pub(super) fn resolve(
     cursor: Option<&Cursor>,
     last: Option<&LastRecord>,
 ) -> Result<Start, CliError> {
-    let stream = &args.collection;
-    let newest = status.committed;
-    if let Some(last) = last {
-        log.collection(stream).log_offset_at(last.seq_id).map_err(|error| {
-            match error.into() {
-            error @ Error::Diverged { .. } => CliError::failed(format!(
-                "cannot resume the output: {error}"
-            ))
-            .help(
-                "if the writer crashed, run `stratalog recover`; if the log was restored or replaced, use a \
-                     new --output file",
-            ),
-            error => error.into(),
-        }
-        })?;
-    }
-    if let (Some(cursor), Some(last), Some(path)) = (cursor, last, &args.output)
+    let saved = saved_position(args, log, status, cursor, last)?;
+    let requested = requested_position(args, log, status)?;
+    Ok(saved.max(requested).map_or(Start::Oldest, |position| Start::SeqId(position.next())))
+}
+
+/// Returns the position that earlier runs reached, after checking that it is safe to resume there.
+fn saved_position(
+    args: &Args,
+    log: &Ingest,
+    status: &CollectionStatus,
+    cursor: Option<&Cursor>,
+    last: Option<&LastRecord>,
+) -> Result<Option<SeqId>, CliError> {
+    let cursor_position = cursor.map(|cursor| cursor.seq_id);
+    let (Some(path), Some(last)) = (&args.output, last) else { return Ok(cursor_position) };
+    check_not_lost(log, &args.collection, last)?;
+    if let Some(cursor) = cursor
         && cursor.log_offset > last.log_offset
     {
         check_gap(args, status, cursor, last, path)?;
     }
-    if let Some(from) = args.from.filter(|from| *from > newest.0 + 1) {
-        log_directory::wait_for_last_commit(log)?;
-        let next = log.collection(stream).stats()?.committed.next();
-        if from > next.0 {
-            return Err(CliError::new(Exit::Usage, format!("expected --from {next} or lower, found {from}"))
-                .help("a subscription starts at a committed record, or at the next one"));
-        }
+    Ok(cursor_position.max(Some(last.seq_id)))
+}
+
+/// Returns the position just before the record that `--from` or `--since` asks for.
+fn requested_position(
+    args: &Args,
+    log: &Ingest,
+    status: &CollectionStatus,
+) -> Result<Option<SeqId>, CliError> {
+    let collection = log.collection(&args.collection);
+    if let Some(from) = args.from {
+        check_from(log, &args.collection, status, from)?;
+        return Ok(Some(SeqId(from - 1)));
     }
-    let position = cursor.map(|cursor| cursor.seq_id).max(last.map(|last| last.seq_id));
-    let requested =
-        match args.since.map(|since| log.collection(stream).first_log_offset_since(since)).transpose()? {
-            // The requested time may precede purged records. Do not skip ahead, so that a gap after the saved
-            // position is still reported.
-            Some(first) if first <= status.log_offsets.start => None,
-            Some(first) => log.collection(stream).seq_id_at(first.previous())?,
-            None => args.from.map(|first| SeqId(first - 1)),
-        };
-    Ok(position.max(requested).map_or(Start::Oldest, |after| Start::SeqId(after.next())))
+    let Some(since) = args.since else { return Ok(None) };
+    let first = collection.first_log_offset_since(since)?;
+    if first <= status.log_offsets.start {
+        // The requested time may precede purged records. Do not skip ahead, so that a gap after the saved
+        // position is still reported.
+        return Ok(None);
+    }
+    Ok(collection.seq_id_at(first.previous())?)
+}
+
+/// Rejects a `--from` that lies beyond the next record.
+fn check_from(
+    log: &Ingest,
+    stream: &StreamName,
+    status: &CollectionStatus,
+    from: u64,
+) -> Result<(), CliError> {
+    if from <= status.committed.0 + 1 {
+        return Ok(());
+    }
+    log_directory::wait_for_last_commit(log)?;
+    let next = log.collection(stream).stats()?.committed.next();
+    if from > next.0 {
+        return Err(CliError::new(Exit::Usage, format!("expected --from {next} or lower, found {from}"))
+            .help("a subscription starts at a committed record, or at the next one"));
+    }
+    Ok(())
+}
+
+/// Rejects an output file whose last record the log has lost.
+fn check_not_lost(log: &Ingest, stream: &StreamName, last: &LastRecord) -> Result<(), CliError> {
+    match log.collection(stream).log_offset_at(last.seq_id).map_err(Error::from) {
+        Ok(_) => Ok(()),
+        Err(error @ Error::Diverged { .. }) => {
+            let help = "if the writer crashed, run `stratalog recover`; if the log was restored or replaced, \
+                        use a new --output file";
+            Err(CliError::failed(format!("cannot resume the output: {error}")).help(help))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Rejects a cursor that is ahead of the file, unless the gap is purged and `--skip-purged` is set.
