@@ -96,6 +96,7 @@ jobs:
       matrix:
         command:
           - .ci/run mutants
+          - .ci/run workspace
           - .ci/run disks soak scale
           - .ci/run extended portable cross wine
           - .ci/run browser parquet compare package release

@@ -1,4 +1,4 @@
-//! End-to-end tests of the sync check. They require `strace`.
+//! End-to-end tests of the sync check. `.ci/run compare` installs `strace` and runs them.
 
 use std::io;
 use std::process::{Command, Output};
@@ -10,12 +10,14 @@ fn check_sync(engine: &str, mode: &str) -> io::Result<Output> {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn durable_log_passes() {
     let output = check_sync("stratalog", "durable").unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn both_ingest_queues_pass() {
     for engine in ["stratalog", "sqlite"] {
         let output = check_sync(engine, "ingest").unwrap();
@@ -24,6 +26,7 @@ fn both_ingest_queues_pass() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn engine_that_never_syncs_fails() {
     let output = check_sync("baseline", "buffered").unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -1,7 +1,8 @@
 //! Measures the pushes that one PostgreSQL primary sustains, against the number of replicas of the service, the
 //! number of collections and the size of a batch.
 //!
-//! Run it with `src/postgres/cluster cargo bench --bench primary`. It prints the table in `docs/guide/postgres.md`.
+//! Run it with `src/postgres/cluster cargo bench -p stratalog-service-bench --bench primary`.
+//! It prints the table in `docs/guide/postgres.md`.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod support;
@@ -86,7 +87,7 @@ fn main() {
     support::serve_if_replica();
     let Some(location) = postgres_log(&format!("primary_{}", std::process::id())) else {
         return println!(
-            "skipped: run `src/postgres/cluster cargo bench --bench primary` to provide a server"
+            "skipped: run `src/postgres/cluster cargo bench -p stratalog-service-bench --bench primary` to provide a server"
         );
     };
     open(&location).close().unwrap();

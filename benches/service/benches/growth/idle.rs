@@ -1,7 +1,8 @@
 //! Measures what a compactor's poll and an idle minute cost a replica, against the number of idle collections.
 //!
-//! Run it with `src/postgres/cluster --one cargo bench --bench growth -- idle`. Nine in ten idle collections are
-//! purged, and the others hold compacted records. Ten more have a backlog. The minute includes four scrapes.
+//! Run it with `src/postgres/cluster --one cargo bench -p stratalog-service-bench --bench growth -- idle`.
+//! Nine in ten idle collections are purged, and the others hold compacted records. Ten more have a backlog.
+//! The minute includes four scrapes.
 
 use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Compares `stratalogd` with Redis Streams and an empty gRPC service over loopback.
 //!
 //! ```text
-//! cargo bench --bench service -- --help
+//! cargo bench -p stratalog-service-bench --bench service -- --help
 //! ```
 //!
 //! `docs/benchmarks/method.md` describes the workloads and the configuration of each server.

@@ -382,7 +382,7 @@ fn unknown_address_never_becomes_directory() {
 }
 
 #[test]
-#[ignore = "needs `src/postgres/cluster --one`"]
+#[ignore = "needs PostgreSQL"]
 fn seq_id_on_postgres_needs_its_collection() {
     let address = format!("{}?schema=cli_{}", std::env::var("TEST_POSTGRES").unwrap(), std::process::id());
     let log = servicekit::migrate::open(&address, true).unwrap();

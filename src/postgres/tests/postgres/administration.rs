@@ -55,6 +55,7 @@ fn create_role() -> (String, String) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn published_tables_have_primary_keys() {
     let (_, url) = create_database();
     sql(&url, "create publication everything for all tables");
@@ -65,6 +66,7 @@ fn published_tables_have_primary_keys() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn role_settings_have_no_effect() {
     let (name, url) = create_role();
     let mut settings = vec![
@@ -95,6 +97,7 @@ fn role_settings_have_no_effect() {
 
 /// A server that is close to transaction ID wraparound warns in every write.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn unrelated_warnings_do_not_fail_writes() {
     let schema = schema();
     let log = open(&schema);
@@ -107,6 +110,7 @@ fn unrelated_warnings_do_not_fail_writes() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn server_conditions_are_not_blamed_on_the_request() {
     let schema = schema();
     let log = open(&schema);
@@ -132,6 +136,7 @@ fn server_conditions_are_not_blamed_on_the_request() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn role_that_cannot_write_is_not_ready() {
     let (name, url) = create_role();
     let log = options(&name).connect(&url).unwrap();
@@ -152,6 +157,7 @@ fn role_that_cannot_write_is_not_ready() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn row_security_cannot_hide_a_cursor_from_a_purge() {
     let (name, url) = create_role();
     let log = options(&name).connect(&url).unwrap();
@@ -164,6 +170,7 @@ fn row_security_cannot_hide_a_cursor_from_a_purge() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn lock_fails_calls_until_it_is_released() {
     let schema = schema();
     open(&schema).submit_embedding(A, &record("a")).unwrap();
@@ -175,6 +182,7 @@ fn lock_fails_calls_until_it_is_released() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn fork_is_not_retried_past_its_deadline() {
     let schema = schema();
     open(&schema).submit_embedding(A, &record("a")).unwrap();
@@ -186,6 +194,7 @@ fn fork_is_not_retried_past_its_deadline() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn appends_survive_maintenance_under_a_connection_limit() {
     let (name, url) = create_role();
     sql(&address(), &format!("alter role {name} connection limit 3"));

@@ -17,6 +17,7 @@ use crate::support::{
 };
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn async_submits_preserve_order() {
     let ingest = open(&schema());
     let submit = |n: usize| {
@@ -36,6 +37,7 @@ fn async_submits_preserve_order() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn batches_from_two_handles_are_atomic_and_delivered_to_both() {
     let schema = schema();
     let handles = [open(&schema), open(&schema)];
@@ -64,6 +66,7 @@ fn batches_from_two_handles_are_atomic_and_delivered_to_both() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn exactly_one_conditional_submit_wins() {
     let schema = schema();
     let handles = [open(&schema), open(&schema)];
@@ -82,6 +85,7 @@ fn exactly_one_conditional_submit_wins() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn subscription_waits_for_append_through_another_handle() {
     let schema = schema();
     let [reader, writer] = [(); 2].map(|()| open(&schema).collection(collection(1)));
@@ -93,6 +97,7 @@ fn subscription_waits_for_append_through_another_handle() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn retry_through_another_handle_is_deduplicated() {
     let schema = schema();
     let first = open(&schema);
@@ -131,6 +136,7 @@ fn with_sequence(sequence: u64) -> AppendOptions {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn later_batches_fail_until_failed_batch_is_retried() {
     let schema = schema();
     let ingest = open_rejecting_large_records(&schema);
@@ -196,6 +202,7 @@ fn start_proxy(token: Cancellation) -> (String, mpsc::Receiver<Deliver>) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn delayed_attempt_of_cancelled_batch_writes_nothing() {
     for submit in [AppendOptions::default(), idempotent(ProducerId::from_bytes([1; 16]), 1)] {
         let token = Cancellation::default();
@@ -261,6 +268,7 @@ fn start_failing_proxy(severity: &str, code: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn write_is_retried_after_an_error_that_ends_the_session() {
     // A failed sync of the WAL, and `idle_in_transaction_session_timeout`.
     for (severity, code) in [("PANIC", "58030"), ("FATAL", "25P03")] {
@@ -271,6 +279,7 @@ fn write_is_retried_after_an_error_that_ends_the_session() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn repeated_batches_are_detected_as_on_a_directory() {
     let logs = [stratalog::ingest::Ingest::ephemeral().unwrap(), open(&schema())];
     for (log, is_pipelined, n) in [(&logs[0], false, 1), (&logs[1], false, 1), (&logs[1], true, 2)] {

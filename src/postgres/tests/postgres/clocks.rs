@@ -27,6 +27,7 @@ fn expired(log: &Ingest) -> u64 {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn age_limit_ignores_jumps() {
     let schema = schema();
     let limit = Duration::from_secs(600);
@@ -47,6 +48,7 @@ fn age_limit_ignores_jumps() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn one_off_retention_trusts_the_clock() {
     let schema = schema();
     let log = open(&schema);
@@ -59,6 +61,7 @@ fn one_off_retention_trusts_the_clock() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn size_limit_purges_in_order_of_appending() {
     let schema = schema();
     let log = open(&schema);
@@ -74,6 +77,7 @@ fn size_limit_purges_in_order_of_appending() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn producers_and_epochs_outlive_a_jump() {
     let schema = schema();
     let log = open(&schema);
@@ -87,6 +91,7 @@ fn producers_and_epochs_outlive_a_jump() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn time_without_clients_counts_if_the_uptime_confirms_it() {
     for (host, expected) in [("host", 1), ("'another'", 0)] {
         let schema = schema();
@@ -101,6 +106,7 @@ fn time_without_clients_counts_if_the_uptime_confirms_it() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn only_temporary_producers_expire() {
     let schema = schema();
     let log = open(&schema);

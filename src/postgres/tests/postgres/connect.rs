@@ -25,18 +25,21 @@ fn assert_rejected(options: &PostgresOptions, address: &str, fragments: &[&str])
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn rejects_single_node_by_default() {
     let options = PostgresOptions::new().schema(schema());
     assert_rejected(&options, &address(), &["no synchronous_standby_names", "allow_single_node"]);
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn rejects_options_that_are_out_of_range() {
     assert_rejected(&options("log").connections(1), &address(), &["connections", "2 to 10000"]);
     assert_rejected(&options("log").max_batch_records(0), &address(), &["max_batch_records", "1 to 1048576"]);
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn unreachable_server_fails_within_deadline() {
     let options = options("nowhere").deadline(Duration::from_secs(1));
     // A stalled machine can spoil an attempt, but a deadline that is ignored spoils them all.
@@ -49,6 +52,7 @@ fn unreachable_server_fails_within_deadline() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn rejects_missing_database() {
     let address = direct_address();
     let (server, _) = address.rsplit_once('/').unwrap();
@@ -56,6 +60,7 @@ fn rejects_missing_database() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn rejects_schema_with_unrelated_table() {
     let schema = schema();
     sql(&address(), &format!("create schema {schema}; create table {schema}.metadata (message text)"));
@@ -63,11 +68,13 @@ fn rejects_schema_with_unrelated_table() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn names_unsupported_parameter_after_password() {
     assert_rejected(&options("log"), "host=db password=secret gsslib=gssapi", &["gsslib is not supported"]);
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn concurrent_creators_agree_on_one_log() {
     let schema = schema();
     let ids = thread::scope(|scope| {
@@ -78,6 +85,7 @@ fn concurrent_creators_agree_on_one_log() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn failed_creation_leaves_no_log() {
     let schema = schema();
     sql(&address(), &format!("create schema {schema}; create table {schema}.requests ()"));
@@ -88,6 +96,7 @@ fn failed_creation_leaves_no_log() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn detects_log_replaced_while_open() {
     let [replaced, dropped] = &[schema(), schema()];
     let open_as = |schema: &str, name: &str| {
@@ -126,6 +135,7 @@ fn detects_log_replaced_while_open() {
 
 /// Managed providers make a database read-only when its disk is nearly full.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn read_only_database_is_not_ready() {
     let schema = schema();
     let server = PrivateServer::start();
@@ -141,6 +151,7 @@ fn read_only_database_is_not_ready() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn open_connection_notices_that_fsync_is_off() {
     let server = PrivateServer::start();
     let ingest = connect_with_deadline("log", &server.address, Duration::from_secs(2));
@@ -149,6 +160,7 @@ fn open_connection_notices_that_fsync_is_off() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn fork_fails_at_the_deadline_during_an_outage() {
     let server = PrivateServer::start();
     let ingest = connect_with_deadline(&schema(), &server.address, Duration::from_secs(2));
@@ -159,6 +171,7 @@ fn fork_fails_at_the_deadline_during_an_outage() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn schema_names_are_escaped() {
     for name in ["Two words", "a\"quote", "an'other", "drop table x; --", "back\\slash\t-c a=b"] {
         let ingest = open(name);
@@ -168,6 +181,7 @@ fn schema_names_are_escaped() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn slow_login_is_limited_only_by_connect_timeout() {
     // On the shared server, signals caused by other tests would interrupt the delay.
     let server = PrivateServer::start();
@@ -178,6 +192,7 @@ fn slow_login_is_limited_only_by_connect_timeout() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn hung_host_does_not_hide_the_primary() {
     let hung = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = address().replace('@', &format!("@{},", hung.local_addr().unwrap()));
@@ -185,6 +200,7 @@ fn hung_host_does_not_hide_the_primary() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn idle_connections_are_closed() {
     let (url, processes) = traced_address();
     let ingest = options(&schema()).idle_timeout(Duration::from_millis(100)).connect(&url).unwrap();
@@ -193,6 +209,7 @@ fn idle_connections_are_closed() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn subscription_stops_when_privileges_are_revoked() {
     for privilege in [
         "all on all tables in schema NAME",

@@ -33,6 +33,7 @@ fn corrupt_and_read(corruption: &str) -> Vec<Result<Vec<String>, String>> {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn corrupt_row_reports_log_offset() {
     let corruptions = [
         "records = set_bit(records, 3, get_bit(records, 3) # 1)",
@@ -65,6 +66,7 @@ fn corrupt_row_reports_log_offset() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn bit_flip_in_data_file_never_returns_wrong_records() {
     const RECORDS: u64 = 300;
     let server = PrivateServer::start();

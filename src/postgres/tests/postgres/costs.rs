@@ -43,6 +43,7 @@ fn measure(server: &PrivateServer, task: impl FnOnce()) -> Cost {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn operations_do_no_redundant_work() {
     let server = PrivateServer::start();
     server.sql("alter system set shared_preload_libraries = pg_stat_statements");
@@ -88,6 +89,7 @@ fn operations_do_no_redundant_work() {
 
 /// The planner has no statistics here, as after a bulk load.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
     let server = PrivateServer::start();
     server.set("autovacuum", "off");

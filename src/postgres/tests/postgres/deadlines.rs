@@ -52,12 +52,14 @@ fn check_late_writes(ingest: &Ingest, server: &PrivateServer) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn frozen_server_does_not_commit_after_deadline() {
     let server = PrivateServer::start();
     check_late_writes(&connect_with_deadline(&schema(), &server.address, DEADLINE), &server);
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn frozen_server_does_not_commit_after_deadline_of_service_client() {
     let postgres = PrivateServer::start();
     let url = postgres.address.clone();
@@ -77,6 +79,7 @@ fn frozen_server_does_not_commit_after_deadline_of_service_client() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn steps_of_conditional_submit_share_one_deadline() {
     let schema = schema();
     open(&schema).submit_embedding(collection(1), &record("a")).unwrap();
@@ -106,6 +109,7 @@ fn client_of_impatient_service(runtime: &tokio::runtime::Runtime, schema: &str) 
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn writes_without_a_deadline_wait_for_the_database_in_order() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for through_service in [false, true] {

@@ -90,12 +90,14 @@ fn check_cancelled_writes(schema: &str, id: StreamId, [first, second]: &[Ingest;
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cancelled_write_does_not_follow_a_later_one() {
     let schema = schema();
     check_cancelled_writes(&schema, A, &[open(&schema), open(&schema)]);
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cancelled_write_does_not_follow_a_later_one_through_another_replica() {
     let schema = schema();
     let replicas = [(); 2].map(|()| Daemon::start(&open(&schema)));
@@ -104,6 +106,7 @@ fn cancelled_write_does_not_follow_a_later_one_through_another_replica() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cancelled_write_does_not_follow_a_later_one_by_another_route() {
     let schema = schema();
     let replica = Daemon::start(&open(&schema));
@@ -114,6 +117,7 @@ fn cancelled_write_does_not_follow_a_later_one_by_another_route() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn dropped_batch_precedes_a_later_one_by_another_route() {
     let schema = schema();
     let replica = Daemon::start(&open(&schema));
@@ -135,6 +139,7 @@ fn dropped_batch_precedes_a_later_one_by_another_route() {
 
 /// The call succeeds, so its caller cannot know that a copy of it is still running.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn first_attempt_does_not_follow_its_retry() {
     let schema = schema();
     let log = open(&schema);
@@ -147,6 +152,7 @@ fn first_attempt_does_not_follow_its_retry() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn overtaken_writes_are_retried_if_they_are_still_wanted() {
     let schema = schema();
     let log = open(&schema);
@@ -172,6 +178,7 @@ fn overtaken_writes_are_retried_if_they_are_still_wanted() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
     let schema = schema();
     let log = open(&schema);

@@ -122,7 +122,8 @@ impl Fixture {
 #[test]
 #[ignore = "runs as a child process of another test"]
 fn describe_connection() {
-    match options("log").connect(&std::env::var("TEST_ADDRESS").unwrap()) {
+    let Ok(tested_address) = std::env::var("TEST_ADDRESS") else { return };
+    match options("log").connect(&tested_address) {
         Ok(_ingest) => {
             let newest =
                 format!("{DESCRIBE} where application_name <> 'psql' order by backend_start desc limit 1");
@@ -140,6 +141,7 @@ fn describe_connection() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn addresses_and_passwords() {
     let fixture = Fixture::start();
     let passwords =
@@ -193,6 +195,7 @@ const UNTRUSTED: &str = "invalid peer certificate";
 const OTHER_NAME: &str = "?host=db.example.com&hostaddr=127.0.0.1";
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn tls_settings() {
     let fixture = Fixture::start();
     fixture.enable_tls();
@@ -250,6 +253,7 @@ fn tls_settings() {
 
 /// The commands in PostgreSQL's manual create certificates that web clients reject.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn self_signed_and_v1_certificates() {
     let fixture = Fixture::start();
     fixture.enable_tls();

@@ -1,4 +1,9 @@
-//! Tests that need PostgreSQL. Run them with `src/postgres/cluster --one cargo test --test postgres`.
+//! Tests that need PostgreSQL. Mark each with `#[ignore]`, so that `cargo test` passes without a server.
+//! This runs all but the slowest:
+//!
+//! ```sh
+//! src/postgres/cluster --one cargo test -p stratalog-postgres -- --include-ignored --skip failover:: --skip pg_upgrade_
+//! ```
 //!
 //! Most tests use their own schema on that shared server. A test that changes server-wide settings, blocks
 //! commits or stops a node must start a [`servers::PrivateServer`] instead.

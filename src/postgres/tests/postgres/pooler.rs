@@ -10,6 +10,7 @@ use crate::support::{
 };
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn session_state_leaks_in_neither_direction() {
     // With one server connection, every transaction runs in the same process.
     let pooler = PgBouncer::start(&direct_address(), "default_pool_size = 1");
@@ -37,6 +38,7 @@ fn session_state_leaks_in_neither_direction() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn session_mode_works() {
     let pooler = PgBouncer::start(&direct_address(), "pool_mode = session");
     let ingest = options(&schema()).connect(&pooler.address).unwrap();
@@ -47,6 +49,7 @@ fn session_mode_works() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn statement_mode_and_unknown_database_are_rejected() {
     let pooler = PgBouncer::start(&direct_address(), "pool_mode = statement");
     for (query, reason) in
@@ -58,6 +61,7 @@ fn statement_mode_and_unknown_database_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn redirected_connection_does_not_write_to_another_log() {
     let other = PrivateServer::start();
     let schema = schema();

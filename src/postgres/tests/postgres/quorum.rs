@@ -104,6 +104,7 @@ impl Drop for Cluster {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cancelled_commit_is_not_acknowledged() {
     let cluster = Cluster::start();
     let schema = schema();
@@ -118,6 +119,7 @@ fn cancelled_commit_is_not_acknowledged() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn deduplicated_retry_waits_for_standby() {
     let cluster = Cluster::start();
     let schema = schema();
@@ -150,6 +152,7 @@ fn deduplicated_retry_waits_for_standby() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn role_database_and_url_settings_cannot_weaken_commits() {
     let cluster = Cluster::start();
     let name = schema();
@@ -188,6 +191,7 @@ fn role_database_and_url_settings_cannot_weaken_commits() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn unreplicated_record_is_invisible() {
     let cluster = Cluster::start();
     let schema = schema();
@@ -232,6 +236,7 @@ fn unreplicated_record_is_invisible() {
 
 /// Deleting rows before the purge point is replicated could leave a gap after a failover.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn purge_deletes_rows_only_after_replication() {
     let cluster = Cluster::start();
     let schema = schema();
@@ -255,6 +260,7 @@ fn purge_deletes_rows_only_after_replication() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn rejects_unsafe_server_settings() {
     let cluster = Cluster::start();
     let schema = schema();
@@ -273,6 +279,7 @@ fn rejects_unsafe_server_settings() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn database_owner_needs_no_other_privileges() {
     let cluster = Cluster::start();
     let name = format!("user_{}", schema());
@@ -288,6 +295,7 @@ fn database_owner_needs_no_other_privileges() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn clearing_standby_names_does_not_acknowledge_commit() {
     let cluster = Cluster::start();
     let schema = schema();
@@ -305,6 +313,7 @@ fn clearing_standby_names_does_not_acknowledge_commit() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn rejects_primary_with_disconnected_standby() {
     let cluster = Cluster::start();
     cluster.disconnect_standby();
@@ -327,6 +336,7 @@ fn scrape(endpoint: SocketAddr) -> (String, Duration) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn stalled_replication_does_not_block_metrics_or_shutdown() {
     let cluster = Cluster::start();
     let schema = schema();
@@ -376,6 +386,7 @@ fn promote(standby: &ServerDirectory) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn single_node_mode_waits_for_standby_added_later() {
     let primary = PrivateServer::start();
     let directory = ServerDirectory::new();
@@ -397,6 +408,7 @@ fn single_node_mode_waits_for_standby_added_later() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn pooled_commit_waits_for_standby() {
     let cluster = Cluster::start();
     let pooler = PgBouncer::start(&cluster.primary.address, "");
@@ -419,6 +431,7 @@ fn pooled_commit_waits_for_standby() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn pooled_connection_follows_promotion_and_never_returns() {
     let old = PrivateServer::start();
     let new = ServerDirectory::new();
@@ -465,12 +478,14 @@ fn check_connection_limit(cluster: &Cluster, address: &str) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn connection_limit_holds_without_standby() {
     let cluster = Cluster::start();
     check_connection_limit(&cluster, &cluster.primary.address);
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn connection_limit_holds_without_standby_through_pooler() {
     let cluster = Cluster::start();
     check_connection_limit(&cluster, &PgBouncer::start(&cluster.primary.address, "").address);

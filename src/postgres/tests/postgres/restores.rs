@@ -94,6 +94,7 @@ fn check_dump(flag: &str, prepare: impl FnOnce(&str) -> String) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn dump_into_a_new_database() {
     check_dump("--no-owner", |name| {
         recreate_database(name, "template0");
@@ -102,6 +103,7 @@ fn dump_into_a_new_database() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn frozen_dump_is_read_and_continued() {
     let (_, url) = create_database();
     run(psql(&url).args(["-1", "-vON_ERROR_STOP=on", "-f"]).arg(frozen::path("0.1.0/postgres.sql")));
@@ -111,6 +113,7 @@ fn frozen_dump_is_read_and_continued() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn data_only_dump_under_any_clock() {
     let tables = ["metadata", "clock", "collections", "spans", "batches", "requests", "epochs"];
     for years in [0, -1, 1, 500] {
@@ -122,6 +125,7 @@ fn data_only_dump_under_any_clock() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn database_from_a_template() {
     let (name, url) = create_database();
     let template = schema();
@@ -135,6 +139,7 @@ fn database_from_a_template() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn repeated_batch_in_another_collection_does_not_hide_a_loss() {
     let (name, url) = create_database();
     let template = schema();
@@ -154,6 +159,7 @@ fn repeated_batch_in_another_collection_does_not_hide_a_loss() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn empty_database() {
     let schema = schema();
     let lost = write(&open(&schema), 100);
@@ -201,6 +207,7 @@ impl Servers {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn base_backup() {
     let servers = Servers::new();
     let mut copy = None;
@@ -216,6 +223,7 @@ fn base_backup() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn point_in_time_recovery() {
     let servers = Servers::new();
     servers.0.set("wal_keep_size", "1GB");
@@ -236,6 +244,7 @@ fn point_in_time_recovery() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn promotion_of_a_lagging_standby() {
     let servers = Servers::new();
     servers.back_up(&["-R"]);
@@ -252,6 +261,7 @@ fn promotion_of_a_lagging_standby() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn restarts_and_vacuum_lose_no_position() {
     let server = PrivateServer::start();
     let log = options("log").connect(&server.address).unwrap();
@@ -271,6 +281,7 @@ fn restarts_and_vacuum_lose_no_position() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn fork_and_deletion_keep_the_history() {
     let log = open(&schema());
     let previous = write(&log, 5);
@@ -288,6 +299,7 @@ fn fork_and_deletion_keep_the_history() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn purged_spans_are_bounded() {
     let schema = schema();
     let log = open(&schema);

@@ -10,6 +10,7 @@ use testkit::wait_until;
 use crate::support::{A, B, Transaction, address, collection, open, options, record, schema, seq_id, sql};
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn concurrent_advance_never_moves_cursor_back() {
     let schema = schema();
     let ingest = open(&schema);
@@ -29,6 +30,7 @@ fn concurrent_advance_never_moves_cursor_back() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn only_fully_purged_rows_are_deleted() {
     let schema = schema();
     let ingest = open(&schema);
@@ -63,6 +65,7 @@ fn large_record() -> OperationRecord {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn size_limits_purge_the_same_records_as_a_directory() {
     let schema = schema();
     let logs = [Ingest::ephemeral().unwrap(), open(&schema)];
@@ -96,6 +99,7 @@ fn size_limits_purge_the_same_records_as_a_directory() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn replicas_enforce_a_size_limit_without_purging_too_much() {
     let schema = schema();
     let limits = Retention::new().max_log_bytes(105_000);
@@ -118,6 +122,7 @@ fn replicas_enforce_a_size_limit_without_purging_too_much() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn age_limits_stop_at_cursors_or_overrun_them() {
     let schema = schema();
     let id = collection(1);

@@ -19,10 +19,10 @@ use crate::support::{address, collection, open, options, record, record_ids, sch
 #[test]
 #[ignore = "runs as a child process of another test"]
 fn service_process() {
-    let env = |name: &str| std::env::var(name).unwrap();
-    let ingest = options(&env("SERVICE_SCHEMA")).connect(&address()).unwrap();
+    let Ok(schema) = std::env::var("SERVICE_SCHEMA") else { return };
+    let ingest = options(&schema).connect(&address()).unwrap();
     let mut config = Config::default();
-    config.listen.set_port(env("SERVICE_PORT").parse().unwrap());
+    config.listen.set_port(std::env::var("SERVICE_PORT").unwrap().parse().unwrap());
     config.backend = Some(address().into());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let server = Server::bind(ingest, config).await.unwrap();
@@ -72,6 +72,7 @@ impl Drop for Service {
 
 /// If the service dies between the commit and the response, the client's retry must be deduplicated.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn killed_service_writes_each_batch_once() {
     const KILLS: usize = 8;
     let schema = schema();

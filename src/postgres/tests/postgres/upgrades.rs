@@ -36,6 +36,7 @@ fn check_move(address: &str, move_log: impl FnOnce()) -> Ingest {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn logical_replication_after_a_failover() {
     let (old, new, address) = start_servers();
     let directory = ServerDirectory::new();

@@ -144,10 +144,11 @@ fn writes_cancelled_during_disk_stall_are_dropped() {
 
 #[cfg(feature = "postgres")]
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn writes_cancelled_during_postgres_outage_are_dropped() {
     use std::net::ToSocketAddrs as _;
 
-    let Some(schema) = TestLog::new().schema else { return };
+    let schema = TestLog::new().postgres_schema().to_owned();
     let url = std::env::var("TEST_POSTGRES").unwrap();
     let server = url.split(['@', '/']).nth(3).unwrap().to_owned();
     let upstream = server.to_socket_addrs().unwrap().find(|address| address.is_ipv4());

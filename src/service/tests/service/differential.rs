@@ -33,10 +33,9 @@ const FREQUENT: [&str; 6] =
     ["PushLogs", "Submit", "AdvanceCursor", "UpdateCollectionLogOffset", "Fork", "Purge"];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn directory_and_postgres_respond_alike() {
-    if !is_postgres() {
-        return;
-    }
+    require_postgres();
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
     let mut differences = Vec::new();
     for seed in (setting("SEED", 0)..).take(setting("SEQUENCES", 2) as usize) {

@@ -108,10 +108,11 @@ fn fail_inserts(schema: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn compacted_records_give_way_when_the_database_is_full() {
     let log = TestLog::new();
     let id = new_id();
-    let Some(schema) = &log.schema else { return };
+    let schema = log.postgres_schema();
     let mut service = TestServer::with_log(&log, |_| ()).await;
     service.push(&id, 10).await.unwrap();
     service.update(&id, 6).await.unwrap();
@@ -126,9 +127,10 @@ async fn compacted_records_give_way_when_the_database_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn pipelined_batches_are_known_to_be_unwritten_when_the_database_is_full() {
     let log = TestLog::new();
-    let Some(schema) = &log.schema else { return };
+    let schema = log.postgres_schema();
     let service = TestServer::with_log(&log, |_| ()).await;
     let notes = connect(service.address).collection(StreamId::from_u128(1));
     assert!(psql(&fail_inserts(schema)).unwrap().success());

@@ -1,7 +1,8 @@
 //! End-to-end tests of the service and its client.
 //!
 //! The tests use a log directory, or PostgreSQL if `TEST_BACKEND=postgres`. That setting does not affect
-//! [`unprivileged`] or tests that call `TestLog::directory_only` or supply their own storage.
+//! [`unprivileged`] or tests that call `TestLog::directory_only` or supply their own storage. Those that need
+//! PostgreSQL are ignored by default; `docs/contributing.md` has the command that runs them.
 #![allow(clippy::unwrap_used)]
 
 mod auth;

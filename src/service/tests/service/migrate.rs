@@ -254,10 +254,9 @@ fn last_commit_of_a_killed_writer_is_copied() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn change_to_a_source_whose_mark_is_removed_is_detected() {
-    if !is_postgres() {
-        return;
-    }
+    require_postgres();
     let changes: [fn(&Ingest); 4] = [
         |log| append(log, A, 1),
         |log| _ = log.collection(A).purge(seq_id(log, A, 1)).unwrap(),
@@ -279,10 +278,9 @@ fn change_to_a_source_whose_mark_is_removed_is_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn service_that_nobody_stopped_acknowledges_only_what_is_copied() {
-    if !is_postgres() {
-        return;
-    }
+    require_postgres();
     let from = TestLog::new();
     let to = TestLog::directory_only();
     let id = new_id();

@@ -172,10 +172,9 @@ async fn restored_rolled_back_or_new_log_continues_after_the_position() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn database_is_restored_beneath_running_replicas() {
-    if !is_postgres() {
-        return;
-    }
+    require_postgres();
     let chroma = Chroma::start();
     let id = chroma.create();
     let [log, backup] = log_and_backup(&chroma, &id, 20, TestLog::copy_to).await;
@@ -190,11 +189,12 @@ async fn database_is_restored_beneath_running_replicas() {
 
 /// The replica's earlier appends are all in the backup, so the append itself notices nothing.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn push_that_waits_through_a_restore_is_acknowledged_only_if_chroma_reads_it() {
     for (position, is_read) in [(5, true), (100, false)] {
         let log = TestLog::new();
         let chroma = Chroma::start();
-        let Some(schema) = &log.schema else { return };
+        let schema = log.postgres_schema();
         let mut service = serve(&log, &chroma).await;
         let id = chroma.create();
         service.push(&id, 5).await.unwrap();
@@ -559,10 +559,11 @@ async fn slow_system_database_delays_pushes_queries_and_polls_but_stops_none() {
 
 /// Otherwise, the retries would fail the very compactions that can free a full database.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn fence_that_cannot_be_stored_is_not_repeated() {
     let log = TestLog::new();
     let chroma = Chroma::start();
-    let Some(schema) = &log.schema else { return };
+    let schema = log.postgres_schema();
     let mut service = serve(&log, &chroma).await;
     let id = chroma.create();
     service.scout(&id).await;
@@ -761,10 +762,11 @@ async fn large_replies_are_requested_in_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn deleted_collection_is_purged_despite_a_long_retention_period() {
     let log = TestLog::new();
     let chroma = Chroma::start();
-    let Some(schema) = &log.schema else { return };
+    let schema = log.postgres_schema();
     let mut service = serve_with(&log, &chroma, |config| {
         (config.retention.compacted_seconds, config.retention.deleted_seconds) = (25 * 3600, 12 * 3600);
     })

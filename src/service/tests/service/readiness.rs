@@ -32,9 +32,10 @@ async fn directory_that_becomes_read_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn database_that_rejects_records_from_the_start() {
     let log = TestLog::new();
-    let Some(schema) = &log.schema else { return };
+    let schema = log.postgres_schema();
     log.open().close().unwrap();
     assert!(
         psql(&format!("alter table {schema}.batches add constraint never check (false)")).unwrap().success()

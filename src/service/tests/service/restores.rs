@@ -248,10 +248,9 @@ fn idle_subscriber_skips_nothing_after_rollback() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn database_can_be_restored_under_a_running_service() {
-    if !is_postgres() {
-        return;
-    }
+    require_postgres();
     // With no records, the collection is missing from the copy altogether.
     for copied in [0, 10] {
         let log = TestLog::new();

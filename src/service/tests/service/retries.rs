@@ -226,9 +226,10 @@ fn batch(collection: u128, sequence: u64, condition: Option<Condition>) -> Submi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn batch_does_not_overtake_a_conditional_one_that_needs_a_retry() {
     let log = TestLog::new();
-    let Some(schema) = &log.schema else { return };
+    let schema = log.postgres_schema();
     let service = TestServer::with_log(&log, |_| ()).await;
     // Only the first insert fails, because a sequence is not rolled back. Readiness checks use other collections.
     let collection = StreamId::from_u128(1);

@@ -34,6 +34,11 @@ pub(crate) fn is_postgres() -> bool {
     }
 }
 
+/// Fails a test that is meaningless on a directory.
+pub(crate) fn require_postgres() {
+    assert!(is_postgres(), "run this test under `TEST_BACKEND=postgres src/postgres/cluster --one`");
+}
+
 /// The location of a log, which can be opened repeatedly. Clones refer to the same log.
 #[derive(Clone)]
 pub(crate) struct TestLog {
@@ -52,6 +57,12 @@ impl TestLog {
     /// Creates an empty log in a directory, for tests of features that only directories have.
     pub(crate) fn directory_only() -> Self {
         TestLog { parent: Arc::new(tempfile::tempdir().unwrap()), schema: None }
+    }
+
+    /// Returns the log's schema, and fails the test unless it runs on PostgreSQL.
+    pub(crate) fn postgres_schema(&self) -> &str {
+        require_postgres();
+        self.schema.as_deref().unwrap()
     }
 
     pub(crate) fn directory(&self) -> PathBuf {

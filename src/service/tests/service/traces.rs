@@ -1,4 +1,4 @@
-//! The export of traces. Run it with `cargo test --features otlp --test service traces`.
+//! The export of traces. Run it with `cargo test -p stratalog-service --features otlp traces`.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,8 +1,8 @@
 //! Node failures must not lose, duplicate or reorder acknowledged records.
 //!
 //! Each test starts its own three-node cluster, which needs etcd and Patroni. Run them with
-//! `cargo test --test postgres -- --ignored failover::`. `ROUNDS` sets how often each fault is injected, and
-//! `TEST_PARTITIONS=1` enables network partitions, which require root.
+//! `cargo test -p stratalog-postgres -- --ignored failover::`. `ROUNDS` sets how often each fault is injected,
+//! and `TEST_PARTITIONS=1` enables network partitions, which require root.
 
 mod cluster;
 mod workload;
