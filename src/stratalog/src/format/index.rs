@@ -272,7 +272,7 @@ impl Index {
                 return fail(offset + RunFirstFrame::AT, "the index of the stream's first frame");
             }
             last = Some(id);
-            frames = frames + run.frames.len() as u32;
+            frames += run.frames.len() as u32;
         }
         if frames as usize * ENTRY_BYTES == self.frames.len() {
             Ok(())

@@ -574,10 +574,7 @@ mod tests {
     fn out_of_order_rolls_poison_the_log() {
         for rolls in [vec![roll(0, 2), roll(0, 3)], vec![roll(0, 2), roll(64, 3), roll(32, 4)]] {
             let log = open_log(Durability::Sync);
-            let mut group = CommitGroup::default();
-            group.bytes = vec![0; 128];
-            group.rolls = rolls;
-            group.next_seq = 9;
+            let group = CommitGroup { bytes: vec![0; 128], rolls, next_seq: 9, ..CommitGroup::default() };
             let progress = log.engine.appender.writer.write_group(&mut None, &group, Ok(()));
             let failure = progress.failure.unwrap();
             assert!(failure.poison && matches!(failure.error, Error::Internal(_)), "{}", failure.error);
@@ -630,7 +627,7 @@ mod tests {
             assert_eq!(len > 0, end > filled_upto, "at position {end}");
             if len > 0 {
                 filled_upto = end + len;
-                fills = fills + 1;
+                fills += 1;
             }
             assert!(filled_upto >= end && filled_upto <= CAPACITY);
         }

@@ -42,7 +42,7 @@ impl Image {
                 None => chunk.fill(0),
             }
             buffer = rest;
-            position = position + n;
+            position += n;
         }
         len
     }
@@ -53,7 +53,7 @@ impl Image {
             let (chunk, rest) = bytes.split_at((BLOCK_BYTES - start).min(bytes.len()));
             self.bytes(position / BLOCK_BYTES)[start..start + chunk.len()].copy_from_slice(chunk);
             bytes = rest;
-            position = position + chunk.len();
+            position += chunk.len();
         }
         self.len = self.len.max(position);
     }
