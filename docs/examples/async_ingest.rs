@@ -24,6 +24,8 @@ const BATCH_SIZE: usize = 8;
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    // This prints the log's events, such as the failures of a consumer.
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let directory = tempfile::tempdir()?;
     let ingest = Ingest::open(directory.path())?;
     let collection = ingest.collection(COLLECTION);

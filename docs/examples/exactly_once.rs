@@ -28,6 +28,8 @@ const COLLECTION: StreamId = StreamId::from_u128(0x00c0_ffee);
 const RECORDS: u64 = 3_000;
 
 fn main() -> Result<()> {
+    // This prints the log's events, such as the failures of a consumer.
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     if let Some(directory) = std::env::args().nth(1) {
         return consume(Path::new(&directory), Some(800));
     }

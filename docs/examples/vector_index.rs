@@ -28,6 +28,8 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/debian-packages-minilm-1000.jsonl.gz");
 
 fn main() -> Result<()> {
+    // This prints the log's events, such as the failures of a consumer.
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut records = Vec::new();
     for line in BufReader::new(flate2::read::GzDecoder::new(File::open(SAMPLE)?)).lines() {
         records.push(parse_line(line?.as_bytes())?.record);

@@ -16,7 +16,7 @@ use stratalog::ingest::{
 use stratalog::stats::{CompactReport, SnapshotReport};
 use stratalog::{
     Appended, Backlog, Batch, CompactOptions, Condition, Cursor, Error as LogError, ErrorKind, LogOffset,
-    ProducerId, PurgePoint, Record, Resource, Retention, SeqId, StreamId,
+    ProducerId, PurgePoint, Record, Resource, Retention, SeqId, StreamId, StreamName,
 };
 use stratalog_proto::MAX_LISTED_COLLECTIONS;
 use stratalog_proto::v1::{self, locate_request::At, read_request::Start, submit_request};
@@ -77,10 +77,11 @@ impl RemoteBackend {
     /// Enqueues a batch.
     fn send(
         &self,
-        id: StreamId,
+        collection: &StreamName,
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<(oneshot::Receiver<Result<Appended>>, Receipt)> {
+        let id = collection.id();
         let deadline = Instant::now() + self.rpc.deadline;
         let records = copy_records(batch);
         let bytes = records.iter().map(Bytes::len).sum();
@@ -90,6 +91,7 @@ impl RemoteBackend {
         let producer = Bytes::copy_from_slice(producer.as_bytes());
         let request = v1::SubmitRequest {
             collection: id.to_string(),
+            name: collection.name().map(str::to_owned),
             records,
             producer: Some(v1::Producer { id: producer, sequence, input_position: options.input_position }),
             condition: options.condition.clone().map(|condition| match condition {
@@ -172,8 +174,13 @@ impl Backend for RemoteBackend {
         self.rpc.runtime.check_open()
     }
 
-    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
-        let (response, receipt) = self.send(id, batch, options)?;
+    fn submit(
+        &self,
+        collection: &StreamName,
+        batch: &Batch,
+        options: &AppendOptions,
+    ) -> Result<PendingSubmit> {
+        let (response, receipt) = self.send(collection, batch, options)?;
         // The caller's waker may block on another batch, so it must not run on the submit stream's task.
         let (tx, rx) = oneshot::channel();
         self.rpc.runtime.spawn(async move {
@@ -181,12 +188,16 @@ impl Backend for RemoteBackend {
                 task::block_in_place(|| drop(tx.send(result)));
             }
         });
-        Ok(PendingSubmit::new(task::unconstrained(self.complete(id, rx, receipt))))
+        Ok(PendingSubmit::new(task::unconstrained(self.complete(collection.id(), rx, receipt))))
     }
 
-    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        let (rx, receipt) = self.send(id, batch, options)?;
-        self.rpc.runtime.wait(self.complete(id, rx, receipt))
+    fn append(&self, collection: &StreamName, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
+        let (rx, receipt) = self.send(collection, batch, options)?;
+        self.rpc.runtime.wait(self.complete(collection.id(), rx, receipt))
+    }
+
+    fn queue_usage(&self) -> (u64, u64) {
+        self.in_flight.usage()
     }
 
     fn sync(&self) -> Result<()> {
@@ -215,7 +226,14 @@ impl Backend for RemoteBackend {
         let decode = |entry: v1::Record| {
             Record::new(SeqId(entry.seq_id), id, LogOffset(entry.log_offset), entry.unix_micros, entry.record)
         };
-        Ok(call!(self.rpc, ReadOnly, read(request))?.records.into_iter().map(decode).collect())
+        let response = call!(self.rpc, ReadOnly, read(request))?;
+        // The watch stream may not have reported a deletion that precedes these records yet.
+        let mut status = CollectionStatus::new(SeqId(0));
+        status.last_deleted = LogOffset(response.last_deleted_log_offset);
+        if status.last_deleted > LogOffset(0) {
+            self.cache.update(id, &status);
+        }
+        Ok(response.records.into_iter().map(decode).collect())
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {

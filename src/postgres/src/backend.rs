@@ -16,7 +16,7 @@ use stratalog::stats::CompactReport;
 use stratalog::telemetry::report_background_error;
 use stratalog::{
     Appended, Backlog, Batch, CompactOptions, Condition, Cursor, Error as LogError, LogOffset, ProducerId,
-    PurgePoint, Record, Resource, Retention, SeqId, StreamId,
+    PurgePoint, Record, Resource, Retention, SeqId, StreamId, StreamName,
 };
 use stratalog_runtime::{InFlightLimit, Runtime, Writer};
 use tokio::sync::oneshot;
@@ -33,7 +33,7 @@ use crate::query::{
 };
 use crate::retention::Policy;
 use crate::schema::versioned;
-use crate::store::{Store, decode_cursor, decode_status, purged_error, select_status};
+use crate::store::{Store, decode_cursor, decode_status, missing_cursor, purged_error, select_status};
 use crate::{PostgresOptions, open, payload, schema, status, watch};
 
 /// Matches the default of a local log.
@@ -64,6 +64,17 @@ const DELETE: &str = versioned!("report(null, delete_collections($1, $2, $3))");
 const ADVANCE_CURSOR: &str = versioned!("report($1, advance_cursor($1, $2, $3, $4, $5, $6))");
 const ROLLBACK_CURSOR: &str = versioned!("report($1, rollback_cursor($1, $2, $3, $4, $5, $6))");
 const DELETE_CURSOR: &str = versioned!("report($1, delete_cursor($1, $2, $3, $4, $5))");
+/// Purges collection $1 through SeqId $2, or else through its slowest cursor, unless it lacks a log-wide cursor.
+const PURGE: &str = versioned!(
+    "blocking_cursor, missing, requested, report.*",
+    concat!(
+        "(select ",
+        missing_cursor!("$1"),
+        " as missing, offset_at($1, $2) as requested,
+            (select seq_at($1, min(log_offset)) from cursors where collection = $1) as consumed) seen,
+        purge_collection($1, case when missing is null then coalesce($2, consumed) else 0 end), report($1, results)"
+    )
+);
 const CURSOR_STATE: &str = "
     select id, $2, log_offset, seq_at(id, log_offset), coalesce(generation, cursor_generation)
     from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
@@ -144,11 +155,12 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
 impl PostgresBackend {
     fn enqueue(
         &self,
-        id: StreamId,
+        collection: &StreamName,
         batch: &Batch,
         options: &AppendOptions,
         repeat_since: Option<i64>,
     ) -> Result<PendingSubmit> {
+        let id = collection.id();
         // Collections commit independently, so the batch would be rejected if it overtook its predecessor.
         match options
             .producer
@@ -156,7 +168,8 @@ impl PostgresBackend {
             .filter(|other| *other != id)
         {
             Some(_) if options.fail_if_full => {
-                return Err(LogError::QueueFull { queued_bytes: 0, limit: 0 }.into());
+                let (queued_bytes, limit) = self.in_flight.usage();
+                return Err(LogError::QueueFull { queued_bytes, limit }.into());
             }
             Some(other) => self.wait_for_batches(other)?,
             None => {}
@@ -167,6 +180,7 @@ impl PostgresBackend {
         let permit = self.in_flight.acquire(&self.store.runtime, id, records.len(), options.fail_if_full)?;
         let receipt = permit.receipt();
         let batch = QueuedBatch {
+            collection: collection.clone(),
             permit,
             records,
             count: batch.len() as u32,
@@ -210,7 +224,7 @@ impl PostgresBackend {
         let query = Query::read(sql, params![uuid(id), to_bigint(position)]);
         let (status, response) =
             self.store.run(|store| async move { store.query_collection(id, query).await })?;
-        Ok((status, response.rows.first().map_or(Ok(0), |row| get_u64(row, 5))?))
+        Ok((status, response.rows.first().map_or(Ok(0), |row| get_u64(row, 6))?))
     }
 
     /// Refreshes the cache after a write. Errors are ignored because the write itself has succeeded.
@@ -243,21 +257,30 @@ impl Backend for PostgresBackend {
         self.store.runtime.check_open()
     }
 
-    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit> {
-        self.enqueue(id, batch, options, None)
+    fn submit(
+        &self,
+        collection: &StreamName,
+        batch: &Batch,
+        options: &AppendOptions,
+    ) -> Result<PendingSubmit> {
+        self.enqueue(collection, batch, options, None)
     }
 
     fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingSubmit> {
         self.enqueue(
-            id,
+            &id.into(),
             batch,
             &AppendOptions { fail_if_full: true, ..AppendOptions::default() },
             Some(since),
         )
     }
 
-    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        self.store.runtime.wait(self.submit(id, batch, options)?)
+    fn append(&self, collection: &StreamName, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
+        self.store.runtime.wait(self.submit(collection, batch, options)?)
+    }
+
+    fn queue_usage(&self) -> (u64, u64) {
+        self.in_flight.usage()
     }
 
     fn sync(&self) -> Result<()> {
@@ -289,8 +312,8 @@ impl Backend for PostgresBackend {
         };
         let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
         let decode = |row: &Row| {
-            let name = get::<Option<&[u8]>>(row, 6)?.map(|name| String::from_utf8_lossy(name).into_owned());
-            Ok(CollectionInfo::new(get_id(row, 5)?, name, decode_status(Some(row))?))
+            let name = get::<Option<&[u8]>>(row, 7)?.map(|name| String::from_utf8_lossy(name).into_owned());
+            Ok(CollectionInfo::new(get_id(row, 6)?, name, decode_status(Some(row))?))
         };
         self.store.read_durable(query)?.rows.iter().map(decode).collect()
     }
@@ -426,7 +449,18 @@ impl Backend for PostgresBackend {
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         let query = Query::read(BACKLOGS, params![name.as_bytes().to_vec(), to_bigint(min_records.max(1))]);
-        self.store.read_durable(query)?.rows.iter().map(decode_backlog).collect()
+        let read = |store: Arc<Store>| async move {
+            let database = &store.database;
+            loop {
+                let response = database.call(&query, store.deadline()).await?;
+                // An idle consumer of all collections asks again and again, which must not cost a commit each time.
+                let is_idle = response.rows.is_empty() && database.is_recently_confirmed(&response);
+                if is_idle || database.barrier(store.deadline()).await? == response.timeline {
+                    return Ok(response);
+                }
+            }
+        };
+        self.store.run(read)?.rows.iter().map(decode_backlog).collect()
     }
 
     fn lagging(&self, name: &str) -> Result<Vec<(Backlog, Attributes)>> {
@@ -447,23 +481,30 @@ impl Backend for PostgresBackend {
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
-        let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
-        let sql = versioned!("blocking_cursor, report.*", "purge_collection($1, $2), report($1, results)");
-        let response = self.store.call(Query::write(sql, params))?;
-        let requested = upto.unwrap_or_default();
-        let (outcome, seq_id) = response.outcome()?;
-        match outcome {
-            Outcome::Done(_, 0) if upto.is_none() => Ok(None),
-            Outcome::Done(purged, _) => {
-                self.spawn_reclaim(Some(id));
-                Ok(Some(PurgePoint::new(seq_id, LogOffset(purged))))
-            }
-            Outcome::CursorAt(_) => {
-                let cursor = get_name(response.row()?, 0)?;
-                Err(LogError::BlockedByCursor { stream: id.into(), cursor, current: seq_id, requested }
-                    .into())
-            }
-            _ => Err(decode_error("a purge point")),
+        let blocked = |cursor, current| {
+            let requested = upto.unwrap_or_default();
+            Err(LogError::BlockedByCursor { stream: id.into(), cursor, current, requested }.into())
+        };
+        loop {
+            let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
+            let response = self.store.call(Query::write(PURGE, params))?;
+            let row = response.row()?;
+            let is_held = get::<Option<&[u8]>>(row, 1)?.is_some();
+            let requested = get::<Option<i64>>(row, 2)?;
+            return match response.outcome()? {
+                (Outcome::Done(purged, _), seq_id) if is_held && requested > Some(to_bigint(purged)) => {
+                    blocked(get_name(row, 1)?, seq_id)
+                }
+                (Outcome::Done(_, 0), _) if upto.is_none() && !is_held => Ok(None),
+                (Outcome::Done(purged, _), seq_id) => {
+                    self.spawn_reclaim(Some(id));
+                    Ok(Some(PurgePoint::new(seq_id, LogOffset(purged))))
+                }
+                // A cursor was created or rolled back while the statement waited for its lock.
+                (Outcome::CursorAt(_), _) if upto.is_none() => continue,
+                (Outcome::CursorAt(_), seq_id) => blocked(get_name(row, 0)?, seq_id),
+                _ => Err(decode_error("a purge point")),
+            };
         }
     }
 

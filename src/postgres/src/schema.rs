@@ -22,10 +22,10 @@ macro_rules! version {
 /// Builds a statement that checks the schema version and then calls a stored function. Every transaction that
 /// changes data starts with one. It returns `$columns`, or else all of them.
 macro_rules! versioned {
-    ($call:literal) => {
+    ($call:expr) => {
         versioned!("*", $call)
     };
-    ($columns:literal, $call:literal) => {
+    ($columns:literal, $call:expr) => {
         concat!(
             "select ",
             $columns,

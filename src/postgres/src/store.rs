@@ -30,12 +30,39 @@ macro_rules! select_status {
     ($rest:literal) => {
         concat!(
             "select next_offset, purged_offset, fork_offset, newest_seq,
-                case purged_offset when 0 then 0 else seq_at(id, purged_offset) end",
+                case purged_offset when 0 then 0 else seq_at(id, purged_offset) end, deleted_offset",
             $rest
         )
     };
 }
 pub(crate) use select_status;
+
+/// Expands to [`StreamId::ALL`] as a SQL literal.
+macro_rules! all_collections {
+    () => {
+        "'a11c011e-c710-4a11-8a11-5f3b9d27e640'"
+    };
+}
+pub(crate) use all_collections;
+
+/// Expands to the name of a [log-wide cursor](StreamId::ALL) that the collection `$id` lacks, or to null. Such a
+/// cursor counts as being at the purge point, so nothing may be purged.
+///
+/// This sees the statement's snapshot, which precedes any lock. A purge must therefore also take its end from that
+/// snapshot or an earlier one, so that it never reaches a record that followed the creation of the cursor.
+macro_rules! missing_cursor {
+    ($id:literal) => {
+        concat!(
+            "(select log_wide.name from cursors log_wide where log_wide.collection = ",
+            $crate::store::all_collections!(),
+            " and not exists (select from cursors own where own.collection = ",
+            $id,
+            " and own.name = log_wide.name)
+            order by log_wide.name limit 1)"
+        )
+    };
+}
+pub(crate) use missing_cursor;
 
 const COLLECTION: &str = select_status!(" from collections where id = $1");
 
@@ -71,7 +98,7 @@ const RECLAIMABLE: &str = "
 /// The maximum number of rows deleted in one transaction.
 const MAX_RECLAIM_ROWS: i32 = 1_000;
 
-/// Decodes the first five columns of a row, which are null or absent if the collection does not exist.
+/// Decodes the first six columns of a row, which are null or absent if the collection does not exist.
 pub(crate) fn decode_status(row: Option<&Row>) -> Result<CollectionStatus> {
     let Some(row) = row.filter(|row| !matches!(row.try_get(0), Ok(None::<i64>))) else {
         return Ok(CollectionStatus::new(SeqId(0)));
@@ -85,6 +112,7 @@ pub(crate) fn decode_status(row: Option<&Row>) -> Result<CollectionStatus> {
     status.log_offsets.start = purged.next();
     status.purged = (purged.0 > 0).then_some(PurgePoint::new(SeqId(get_u64(row, 4)?), purged));
     status.is_fork = get::<Option<i64>>(row, 2)? > Some(to_bigint(purged.0));
+    status.last_deleted = LogOffset(get_u64(row, 5)?);
     Ok(status)
 }
 
@@ -141,7 +169,7 @@ impl Store {
         self.cache.get(id).unwrap_or_else(|| CollectionStatus::new(SeqId(0)))
     }
 
-    /// Caches replicated state, and wakes consumers if it adds records.
+    /// Caches replicated state, and wakes consumers if it adds or deletes records.
     pub(crate) fn publish(&self, id: StreamId, status: &CollectionStatus) {
         if self.cache.insert(id, status) {
             self.cache.notify(id);
@@ -235,7 +263,7 @@ impl Store {
             to_bigint(max_bytes.max(1))
         ];
         let (status, response) = self.query_collection(id, Query::read(RECORDS, params)).await?;
-        let from = LogOffset(get_u64(response.row()?, 5)?);
+        let from = LogOffset(get_u64(response.row()?, 6)?);
         if let Some(point) = status.purged.filter(|point| from <= point.log_offset) {
             return Err(purged_error(id, point, &self.cursors(id).await?).into());
         }
@@ -247,7 +275,7 @@ impl Store {
         }
         let mut records = Vec::new();
         let mut next = from.0;
-        let first_seq = get_u64(response.row()?, 6)?;
+        let first_seq = get_u64(response.row()?, 7)?;
         for batch in response.rows.iter().map(decode_batch) {
             // Records before a gap are valid. If two rows overlap, either may be wrong, so the whole page
             // fails.
@@ -321,6 +349,6 @@ pub(crate) fn decode_cursor(row: &Row) -> Result<Cursor> {
 
 /// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].
 fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes)> {
-    let count = u64::try_from(row.try_get::<_, i32>(9).ok()?).ok()?;
-    Some((get_u64(row, 8).ok()?, count, row.try_get(10).ok()?, Bytes::copy_from_slice(row.try_get(11).ok()?)))
+    let count = u64::try_from(row.try_get::<_, i32>(10).ok()?).ok()?;
+    Some((get_u64(row, 9).ok()?, count, row.try_get(11).ok()?, Bytes::copy_from_slice(row.try_get(12).ok()?)))
 }

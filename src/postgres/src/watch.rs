@@ -22,10 +22,12 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of cached collections above which unused ones are evicted.
 const CACHE_CAPACITY: usize = 100_000;
 
-/// Selects those of the collections $1 whose newest SeqId is not $2, or whose first log offset is not $3.
+/// Selects those of the collections $1 whose newest SeqId is not $2, whose first log offset is not $3, or whose
+/// last deleted one is not $4.
 const CHANGED: &str = select_status!(
-    ", id from unnest($1, $2, $3) known (id, seq, start) left join collections using (id)
-    where coalesce(newest_seq, 0) <> seq or coalesce(purged_offset, 0) + 1 <> start"
+    ", id from unnest($1, $2, $3, $4) known (id, seq, start, deleted) left join collections using (id)
+    where coalesce(newest_seq, 0) <> seq or coalesce(purged_offset, 0) + 1 <> start
+        or coalesce(deleted_offset, 0) <> deleted"
 );
 
 /// Starts the tasks, which run until the store is closed or dropped.
@@ -63,12 +65,13 @@ async fn poll(store: &Store) -> Result<()> {
         .iter()
         .map(|(id, status)| (uuid(*id), to_bigint(status.committed.0), to_bigint(status.log_offsets.start.0)))
         .collect();
-    let query = Query::read(CHANGED, params![ids, seq_ids, starts]);
+    let deleted: Vec<_> = before.values().map(|status| to_bigint(status.last_deleted.0)).collect();
+    let query = Query::read(CHANGED, params![ids, seq_ids, starts, deleted]);
     let response = store.database.call(&query, store.deadline()).await?;
     let is_current = response.rows.is_empty() && store.database.is_recently_confirmed(&response);
     if !is_current && store.database.barrier(store.deadline()).await? == response.timeline {
         for row in &response.rows {
-            let id = get_id(row, 5)?;
+            let id = get_id(row, 6)?;
             let current = decode_status(Some(row))?;
             store.cache.rewind(id, before.get(&id).unwrap_or(&current), &current);
             store.publish(id, &current);

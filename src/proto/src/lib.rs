@@ -142,6 +142,7 @@ impl v1::Collection {
             is_fork: status.is_fork,
             cursors: Vec::new(),
             name: None,
+            last_deleted_log_offset: status.last_deleted.0,
         }
     }
 
@@ -153,6 +154,7 @@ impl v1::Collection {
         status.log_offsets = LogOffset(self.first_log_offset)..LogOffset(self.next_log_offset);
         status.purged = self.purged.map(Into::into);
         status.is_fork = self.is_fork;
+        status.last_deleted = LogOffset(self.last_deleted_log_offset);
         status
     }
 }

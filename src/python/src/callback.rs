@@ -1,17 +1,18 @@
 //! Runs Python functions as subscription callbacks.
 
 use std::cell::Cell;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use pyo3::exceptions::PyException;
+use pyo3::exceptions::{PyException, PySystemExit};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
-use stratalog::{ConsumeError, PermanentError};
+use stratalog::{ConsumeError, PermanentError, StreamId, StreamName};
 
 use crate::interpreter::{self, Function};
 
-/// The minimum time between two logged exceptions of one callback.
+/// The minimum time between two logged exceptions of one callback in one collection.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 thread_local! {
@@ -29,27 +30,29 @@ pub(crate) struct Callback {
     function: Function,
     /// Set if the subscription is inline.
     interrupt: Option<Arc<Interrupt>>,
-    logged_at: Mutex<Option<Instant>>,
+    logged_at: Mutex<HashMap<StreamId, Instant>>,
 }
 
 impl Callback {
     pub(crate) fn new(function: Py<PyAny>, interrupt: Option<Arc<Interrupt>>) -> Self {
-        Callback { function: Function(Some(function)), interrupt, logged_at: Mutex::new(None) }
+        Callback { function: Function(Some(function)), interrupt, logged_at: Mutex::default() }
     }
 
-    /// Calls the function. An exception is returned, so that the subscription retries or stops, and is logged at a
-    /// limited rate.
+    /// Calls the function on behalf of `collection`. An exception is returned, so that the subscription retries or
+    /// stops, and is logged at a limited rate.
     pub(crate) fn call(
         &self,
+        collection: &StreamName,
         args: impl for<'py> IntoPyObject<'py, Target = PyTuple>,
     ) -> Result<(), ConsumeError> {
         let logged_at = || self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let should_log = logged_at().is_none_or(|time| time.elapsed() >= LOG_INTERVAL);
+        let should_log = logged_at().get(&collection.id()).is_none_or(|time| time.elapsed() >= LOG_INTERVAL);
         let was_running = IS_RUNNING.replace(true);
         let result = Python::try_attach(|py| {
             let invoke = || -> PyResult<Option<(String, bool)>> {
                 let invoke = py.import("stratalog._callbacks")?.getattr("invoke")?;
-                interpreter::call(&invoke, (&self.function.0, args, should_log))?.extract()
+                interpreter::call(&invoke, (&self.function.0, args, collection.to_string(), should_log))?
+                    .extract()
             };
             match invoke() {
                 Ok(None) => Ok(()),
@@ -57,18 +60,21 @@ impl Callback {
                 Ok(Some((message, false))) => Err(message.into()),
                 Err(error) => {
                     let message = format!("the callback raised {}", error.get_type(py));
+                    let is_exit = error.is_instance_of::<PySystemExit>(py);
                     if let Some(interrupt) = &self.interrupt
                         && !error.is_instance_of::<PyException>(py)
                     {
                         interrupt.set(error);
                     }
-                    Err(message.into())
+                    Err(if is_exit { PermanentError::stop(message).into() } else { message.into() })
                 }
             }
         });
         IS_RUNNING.set(was_running);
         if should_log && matches!(result, Some(Err(_))) {
-            *logged_at() = Some(Instant::now());
+            let mut logged_at = logged_at();
+            logged_at.retain(|_, time| time.elapsed() < LOG_INTERVAL);
+            logged_at.insert(collection.id(), Instant::now());
         }
         result.unwrap_or_else(|| Err("the interpreter is exiting".into()))
     }

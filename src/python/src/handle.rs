@@ -1,11 +1,11 @@
 //! Selects the thread on which each call to a log runs.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pyo3::prelude::*;
 use stratalog::backend::AppendOptions;
-use stratalog::ingest::{self, Cancellation, Ingest, PendingSubmit};
+use stratalog::ingest::{self, Cancellation, Ingest, PendingSubmit, Subscriptions};
 use stratalog::{Appended, StreamId};
 
 use crate::batch::Batch;
@@ -27,11 +27,41 @@ pub(crate) struct Handle {
     pub(crate) reads: Pool,
     /// The streams with inline subscriptions. An entry expires when the last one ends.
     inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
+    /// The results of `subscribe_all`, by ID. Dropping one waits for its callbacks, which need the GIL.
+    subscriptions: Mutex<HashMap<String, Arc<Subscriptions>>>,
 }
 
 impl Handle {
     pub(crate) fn new(ingest: Ingest) -> PyResult<Arc<Self>> {
-        Ok(Arc::new(Handle { ingest, reads: Pool::new(MAX_READ_THREADS)?, inline: Mutex::default() }))
+        let reads = Pool::new(MAX_READ_THREADS)?;
+        Ok(Arc::new(Handle { ingest, reads, inline: Mutex::default(), subscriptions: Mutex::default() }))
+    }
+
+    pub(crate) fn subscriptions(&self) -> MutexGuard<'_, HashMap<String, Arc<Subscriptions>>> {
+        self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the result of a call to `subscribe_all`, unless it has ended.
+    pub(crate) fn find_subscriptions(&self, id: &str) -> ingest::Result<Arc<Subscriptions>> {
+        let ended =
+            || stratalog::Error::Invalid("the subscriptions have ended; call subscribe_all again".into());
+        Ok(self.subscriptions().get(id).cloned().ok_or_else(ended)?)
+    }
+
+    /// Ends a subscription of either kind. The caller must not hold the GIL.
+    pub(crate) fn unsubscribe(&self, id: &str) -> ingest::Result<()> {
+        let Ok(subscriptions) = self.find_subscriptions(id) else {
+            return self.ingest.unsubscribe(&id.into());
+        };
+        subscriptions.unsubscribe();
+        self.subscriptions().remove(id);
+        Ok(())
+    }
+
+    /// Drops the results of `subscribe_all`, which have been ended. The caller must not hold the GIL.
+    pub(crate) fn release_subscriptions(&self) {
+        let all = std::mem::take(&mut *self.subscriptions());
+        drop(all);
     }
 
     /// Marks `stream` as having an inline subscription for as long as the result is alive.

@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 
 /// A read-only buffer for `numpy.frombuffer` and `memoryview`.
 ///
-/// The underlying segment stays mapped for as long as any view of the buffer exists.
+/// With mapped reads, the underlying segment stays mapped for as long as any view of the buffer exists.
 #[pyclass(frozen, module = "stratalog._native")]
 pub(crate) struct Memory(pub(crate) Bytes);
 

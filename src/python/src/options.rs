@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyDict};
+use pyo3::types::{PyBool, PyDict, PyEllipsis};
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{self};
 use stratalog::{
-    CompactOptions, Condition, Delivery, Durability, LogOffset, Options, PermanentError, ProducerId,
-    ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
+    CompactOptions, Condition, ConsumeError, Delivery, Durability, LogOffset, Options, PermanentError,
+    ProducerId, ReadMode, Record, Retention, SeqId, Start, StreamId, SubscribeOptions,
 };
 use stratalog_client::ClientOptions;
 
@@ -67,7 +67,9 @@ impl<'py, B> Parser<'py, B> {
 
 /// Parses the options of a local log.
 pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult<Options> {
-    let mut parser = Parser::new(kwargs, Options::new())?.set("read_mode", read_mode, Options::read_mode)?;
+    // A mapped record keeps its whole segment on the disk, and Python code keeps records without thinking about it.
+    let defaults = Options::new().read_mode(ReadMode::Positioned);
+    let mut parser = Parser::new(kwargs, defaults)?.set("read_mode", read_mode, Options::read_mode)?;
     if !read_only {
         parser = parser
             .set("durability", durability, Options::durability)?
@@ -132,10 +134,14 @@ pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>
     }
 }
 
-/// Parses a start position: an exclusive SeqId, a cursor name, or `None` for new records only.
+/// Parses a start position: an exclusive SeqId, a cursor name, `None` for new records only, or `...` for the
+/// oldest remaining record.
 pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     if value.is_none() {
         return Ok(Start::Now);
+    }
+    if value.is_instance_of::<PyEllipsis>() {
+        return Ok(Start::Oldest);
     }
     if let Ok(seq_id) = value.extract() {
         return Ok(Start::After(SeqId(seq_id)));
@@ -145,12 +151,22 @@ pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     Ok(Start::cursor(name))
 }
 
-/// Parses the options of a subscription.
-pub(crate) fn for_subscription(
+/// Parses the options of a subscription, and makes it log its stop.
+///
+/// `dead_letter` receives that option's function, and returns the code that calls it with a record and its error.
+pub(crate) fn for_subscription<F>(
     kwargs: &Bound<'_, PyDict>,
-    callback: &dyn Fn(Py<PyAny>) -> Callback,
-) -> PyResult<SubscribeOptions> {
-    Parser::new(kwargs, SubscribeOptions::new())?
+    dead_letter: impl FnOnce(Py<PyAny>) -> F,
+) -> PyResult<SubscribeOptions>
+where
+    F: Fn(StreamId, LogRecord, String) -> Result<(), ConsumeError> + Send + Sync + 'static,
+{
+    let report_stop =
+        Callback::new(kwargs.py().import("stratalog._callbacks")?.getattr("report_stop")?.unbind(), None);
+    let options = SubscribeOptions::new().on_stop(move |id, collection, error| {
+        report_stop.call(collection, (id.to_string(), collection.to_string(), error.to_owned()))
+    });
+    Parser::new(kwargs, options)?
         .set("start", start, SubscribeOptions::start)?
         .set("end", plain::<Option<u64>>, |options, end| options.end(end.map(SeqId)))?
         .set("id", plain::<Option<String>>, |options, id| id.into_iter().fold(options, SubscribeOptions::id))?
@@ -167,10 +183,10 @@ pub(crate) fn for_subscription(
         .set("purge", plain, SubscribeOptions::purge)?
         .set("allow_unsynced", plain, SubscribeOptions::allow_unsynced)?
         .set("dead_letter", plain, |options, function| {
-            let callback = callback(function);
+            let hook = dead_letter(function);
             options.dead_letter(move |record: &Record, message: &str| {
-                let record = ingest::LogRecord::decode(record.clone()).map_err(PermanentError::new)?;
-                callback.call((LogRecord(record), message.to_owned()))
+                let decoded = ingest::LogRecord::decode(record.clone()).map_err(PermanentError::new)?;
+                hook(record.stream, LogRecord(decoded), message.to_owned())
             })
         })?
         .finish()

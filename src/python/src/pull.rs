@@ -6,10 +6,11 @@ use std::vec;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use stratalog::{PullOptions, Record, SeqId, Start, StreamName, ingest};
+use stratalog::ingest::CollectionCursor;
+use stratalog::{Error as LogError, PullOptions, Record, SeqId, Start, StreamName, ingest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::errors::{decode_error, exception};
+use crate::errors::{decode_error, exception, invalid_argument};
 use crate::handle::Handle;
 use crate::pending::Pending;
 use crate::process::ProcessLocal;
@@ -25,15 +26,37 @@ struct ReaderState {
     buffer: vec::IntoIter<Record>,
     /// A decode error, deferred so that the preceding records could be returned first.
     deferred_error: Option<PyErr>,
+    /// The cursor to advance past a batch once the next one is requested.
+    cursor: Option<CollectionCursor>,
+    /// The last record that has been returned, unless the cursor has already passed it.
+    returned: Option<SeqId>,
 }
 
 impl ReaderState {
     /// Returns the next batch without waiting. The inner error is that of a record that cannot be decoded.
     fn try_next(&mut self) -> ingest::Result<PyResult<Records>> {
+        self.advance_cursor()?;
         if self.deferred_error.is_none() && self.buffer.len() == 0 {
             self.buffer = self.pull.next_batch(Some(Duration::ZERO))?.into_iter();
         }
-        Ok(self.decode())
+        let records = self.decode();
+        self.returned = records.as_ref().ok().and_then(|records| Some(records.0.last()?.seq_id));
+        Ok(records)
+    }
+
+    fn advance_cursor(&mut self) -> ingest::Result<()> {
+        let (Some(cursor), Some(returned)) = (&self.cursor, self.returned) else { return Ok(()) };
+        match cursor.advance(returned) {
+            // Someone else may have advanced the cursor further.
+            Ok(_) | Err(ingest::Error::Log(LogError::CursorDirection { .. })) => self.returned = None,
+            // Unlike the cursor, the reader can tell whether the collection was deleted.
+            Err(error @ ingest::Error::Log(LogError::CursorReset { .. })) => {
+                self.pull.check_not_deleted()?;
+                return Err(error);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     fn decode(&mut self) -> PyResult<Records> {
@@ -74,13 +97,39 @@ impl Range {
 }
 
 impl Pull {
-    pub(crate) fn new(pull: stratalog::Pull, handle: Arc<Handle>) -> Self {
-        let state = ReaderState { pull, buffer: Vec::new().into_iter(), deferred_error: None };
+    pub(crate) fn new(pull: stratalog::Pull, cursor: Option<CollectionCursor>, handle: Arc<Handle>) -> Self {
+        let state = ReaderState {
+            pull,
+            buffer: Vec::new().into_iter(),
+            deferred_error: None,
+            cursor,
+            returned: None,
+        };
         Pull(ProcessLocal::new((Arc::new(Mutex::new(state)), handle)))
     }
 
     /// Opens a reader without blocking. If it reads only new records, it sees all later asynchronous appends.
-    pub(crate) fn open_async(py: Python<'_>, handle: Arc<Handle>, mut range: Range) -> PyResult<Pending> {
+    pub(crate) fn open_async(
+        py: Python<'_>,
+        handle: Arc<Handle>,
+        mut range: Range,
+        advance_cursor: Option<bool>,
+    ) -> PyResult<Pending> {
+        let is_read_only = handle.ingest.log().is_some() && !handle.ingest.admin().is_nonblocking();
+        let cursor = match (&range.start, advance_cursor) {
+            (_, Some(false)) => None,
+            (Start::Cursor(name), _) if is_read_only => {
+                return Err(invalid_argument(format!(
+                    "cannot advance cursor {name:?} of a read-only log; to start from it without moving it, pass \
+                     advance_cursor=False"
+                )));
+            }
+            (Start::Cursor(name), _) => Some(handle.ingest.collection(&range.stream).cursor(name)),
+            (_, Some(true)) => {
+                return Err(invalid_argument("advance_cursor requires starting from a cursor"));
+            }
+            (_, None) => None,
+        };
         if range.start == Start::Now
             && let Some(log) = handle.ingest.log().filter(|_| handle.ingest.admin().is_nonblocking())
         {
@@ -91,10 +140,10 @@ impl Pull {
         let open = move || opener.refresh().and_then(|()| range.open(&opener));
         Ok(if is_now {
             let opened = handle.ingest.admin().in_order(Box::new(open)).map_err(exception)?;
-            Pending::new(async move { Ok(Pull::new(opened.await.map_err(exception)?, handle)) })
+            Pending::new(async move { Ok(Pull::new(opened.await.map_err(exception)?, cursor, handle)) })
         } else {
             let opened = handle.reads.run(open);
-            Pending::new(async move { Ok(Pull::new(opened.await?.map_err(exception)?, handle)) })
+            Pending::new(async move { Ok(Pull::new(opened.await?.map_err(exception)?, cursor, handle)) })
         })
     }
 

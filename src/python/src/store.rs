@@ -5,6 +5,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
@@ -32,6 +33,9 @@ pub(crate) struct Store(ProcessLocal<Arc<Handle>>);
 
 /// A cursor's name, SeqId and log offset.
 type CursorTuple = (String, u64, u64);
+
+/// A collection, the state of its subscription, its lag in records and its last error.
+type ProgressTuple = (Stream, String, u64, Option<String>);
 
 /// A stream's ID, name, newest SeqId, and first and next log offsets.
 type StreamTuple = (Uuid, Option<String>, u64, u64, u64);
@@ -149,10 +153,10 @@ impl Store {
         // A read-only log cannot sync, and a read must not omit the records that its writer has acknowledged.
         let allow_unsynced = !handle.ingest.admin().is_nonblocking();
         let range = Range { stream: stream.0, start, end, max_records, allow_unsynced };
-        Ok(Pull::new(handle.run(py, |handle| range.open(handle))?, Arc::clone(handle)))
+        Ok(Pull::new(handle.run(py, |handle| range.open(handle))?, None, Arc::clone(handle)))
     }
 
-    /// Like `pull`, without blocking.
+    /// Like `pull`, without blocking. `advance_cursor` is the option of a subscription.
     fn pull_async(
         &self,
         py: Python<'_>,
@@ -160,6 +164,7 @@ impl Store {
         start: &Bound<'_, PyAny>,
         end: Option<u64>,
         max_records: usize,
+        advance_cursor: Option<bool>,
     ) -> PyResult<Pending> {
         let range = Range {
             stream: stream.0,
@@ -168,7 +173,7 @@ impl Store {
             max_records,
             allow_unsynced: false,
         };
-        Pull::open_async(py, Arc::clone(self.handle()?), range)
+        Pull::open_async(py, Arc::clone(self.handle()?), range, advance_cursor)
     }
 
     /// Subscribes `function` to a collection and returns the subscription ID.
@@ -183,12 +188,14 @@ impl Store {
         let is_inline = kwargs.get_item("inline")?.map_or(Ok(false), |inline| inline.extract())?;
         let interrupt = is_inline.then(|| handle.add_inline(stream.0.id()));
         let callback = |function| Callback::new(function, interrupt.clone());
-        let report_stop = callback(py.import("stratalog._callbacks")?.getattr("report_stop")?.unbind());
-        let name = stream.0.to_string();
-        let options = options::for_subscription(kwargs, &callback)?
-            .on_stop(move |id, error| report_stop.call((id.to_string(), name.clone(), error.to_owned())));
+        let options = options::for_subscription(kwargs, |function| {
+            let hook = callback(function);
+            let name = stream.0.clone();
+            move |_, record, error| hook.call(&name, (record, error))
+        })?;
         let consume = callback(function);
-        let consume = move |records: &[LogRecord]| consume.call((Records(records.to_vec()),));
+        let name = stream.0.clone();
+        let consume = move |records: &[LogRecord]| consume.call(&name, (Records(records.to_vec()),));
         let interrupt = interrupt.clone();
         handle.run_delivering(py, stream.0.id(), move |handle| {
             let id = handle.ingest.collection(stream.0).subscribe(options, consume)?.detach();
@@ -199,6 +206,64 @@ impl Store {
             }
             Ok(result.map(|()| id.to_string()))
         })?
+    }
+
+    /// Subscribes `function` to every collection and returns the ID.
+    fn subscribe_all(
+        &self,
+        py: Python<'_>,
+        function: Py<PyAny>,
+        kwargs: &Bound<'_, PyDict>,
+    ) -> PyResult<String> {
+        let handle = self.handle()?;
+        let options = options::for_subscription(kwargs, |function| {
+            let hook = Callback::new(function, None);
+            let ingest = handle.ingest.clone();
+            move |id, record, error| {
+                let name = ingest.admin().find_collection(id)?.unwrap_or(id.into());
+                hook.call(&name, (Stream(name.clone()), record, error))
+            }
+        })?;
+        let consume = Callback::new(function, None);
+        handle.run(py, move |handle| {
+            let subscriptions = handle.ingest.subscribe_all(options, move |name, records| {
+                consume.call(name, (Stream(name.clone()), Records(records.to_vec())))
+            })?;
+            // An interrupted caller never receives the ID, so it could not end the subscriptions.
+            Cancellation::current().check()?;
+            let id = subscriptions.id().to_string();
+            let replaced = handle.subscriptions().insert(id.clone(), Arc::new(subscriptions));
+            drop(replaced);
+            Ok(id)
+        })
+    }
+
+    /// Like `wait_for`, for one collection of `subscribe_all`.
+    fn wait_for_collection(
+        &self,
+        py: Python<'_>,
+        id: String,
+        stream: Stream,
+        seq_id: u64,
+        seconds: f64,
+    ) -> PyResult<bool> {
+        let timeout = options::duration("timeout", seconds)?;
+        self.handle()?
+            .run(py, move |handle| handle.find_subscriptions(&id)?.wait_for(stream.0, SeqId(seq_id), timeout))
+    }
+
+    /// Lists the collections of `subscribe_all` that lag, fail or have stopped.
+    fn progress(&self, py: Python<'_>, id: String) -> PyResult<Vec<ProgressTuple>> {
+        let listed = self.handle()?.run(py, move |handle| handle.find_subscriptions(&id)?.status())?;
+        let listed = listed.into_iter().map(|progress| {
+            let state = format!("{:?}", progress.state).to_lowercase();
+            (Stream(progress.collection), state, progress.lag_records, progress.last_error)
+        });
+        Ok(listed.collect())
+    }
+
+    fn retire_cursor(&self, py: Python<'_>, name: String) -> PyResult<bool> {
+        self.run_slow(py, move |ingest| ingest.retire_cursor(&name))
     }
 
     /// Blocks until the stream's inline subscriptions have been called with every committed record.
@@ -216,10 +281,9 @@ impl Store {
 
     /// Ends a subscription, and returns whether its callback returned within `timeout` seconds.
     #[pyo3(signature = (id, timeout=None))]
-    fn unsubscribe(&self, py: Python<'_>, id: &str, timeout: Option<f64>) -> PyResult<bool> {
-        let ingest = self.get()?.clone();
-        let id = SubscriptionId::from(id);
-        let result = with_timeout(py, callback_timeout(timeout)?, move || ingest.unsubscribe(&id))?;
+    fn unsubscribe(&self, py: Python<'_>, id: String, timeout: Option<f64>) -> PyResult<bool> {
+        let handle = Arc::clone(self.handle()?);
+        let result = with_timeout(py, callback_timeout(timeout)?, move || handle.unsubscribe(&id))?;
         Ok(result.transpose().map_err(exception)?.is_some())
     }
 
@@ -343,14 +407,20 @@ impl Store {
     }
 
     fn reset(&self, py: Python<'_>) -> PyResult<()> {
-        self.run_slow(py, Ingest::reset)
+        let handle = Arc::clone(self.handle()?);
+        self.run_slow(py, move |ingest| ingest.reset().map(|()| handle.release_subscriptions()))
     }
 
     /// Closes the log, and returns whether its callbacks and requests finished within `timeout` seconds.
     #[pyo3(signature = (timeout=None))]
     fn close(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
-        let ingest = self.get()?.clone();
-        match with_timeout(py, callback_timeout(timeout)?, move || ingest.close()) {
+        let handle = Arc::clone(self.handle()?);
+        let close = move || {
+            let result = handle.ingest.close();
+            handle.release_subscriptions();
+            result
+        };
+        match with_timeout(py, callback_timeout(timeout)?, close) {
             Ok(Some(result)) => result.map(|()| true).map_err(exception),
             unfinished => {
                 // A blocked callback must not prevent syncing the log and unlocking its directory.
@@ -427,6 +497,19 @@ impl FromPyObject<'_, '_> for Stream {
         let number = stream.getattr("int").and_then(|number| number.extract());
         let number = number.map_err(|_| unexpected_value("stream", "a name or a UUID", &*stream))?;
         Ok(Stream(StreamId::from_u128(number).into()))
+    }
+}
+
+impl<'py> IntoPyObject<'py> for Stream {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        match self.0.name() {
+            Some(name) => name.into_bound_py_any(py),
+            None => Uuid(self.0.id()).into_bound_py_any(py),
+        }
     }
 }
 

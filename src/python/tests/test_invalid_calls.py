@@ -90,7 +90,7 @@ def test_open_rejects_none() -> None:
 def test_purged_error_gives_resume_position(ingest: Ingest) -> None:
     ingest.collection("notes").purge(ingest.newest_seq_id - 2)
     with pytest.raises(errors.PurgedError) as excinfo:
-        ingest.collection("notes").subscribe(lambda _: None)
+        ingest.collection("notes").subscribe(lambda _: None, 0)
     seen: list[str] = []
     ingest.collection("notes").subscribe(
         lambda records: seen.extend(records.ids), excinfo.value.seq_id, inline=True

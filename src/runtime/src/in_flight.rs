@@ -88,6 +88,13 @@ impl InFlightLimit {
         }
     }
 
+    /// Returns the capacity that is in use and the total capacity, in bytes.
+    #[must_use]
+    pub fn usage(&self) -> (u64, u64) {
+        let limit = u64::from(self.max_bytes);
+        (limit - self.semaphore.available_permits() as u64, limit)
+    }
+
     /// Reserves capacity for a batch of `bytes`, blocking for up to the backend's timeout. The batch keeps
     /// the thread's current [`Cancellation`].
     ///
@@ -105,8 +112,8 @@ impl InFlightLimit {
             || if self.is_closing.load(Ordering::SeqCst) { Err(LogError::Closed) } else { Ok(()) };
         check_open()?;
         let queue_full = || {
-            let limit = u64::from(self.max_bytes);
-            LogError::QueueFull { queued_bytes: limit - self.semaphore.available_permits() as u64, limit }
+            let (queued_bytes, limit) = self.usage();
+            LogError::QueueFull { queued_bytes, limit }
         };
         match self.dropped_elsewhere(Some(id)) {
             dropped if dropped.is_empty() => {}

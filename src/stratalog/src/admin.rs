@@ -148,12 +148,20 @@ impl Admin<'_> {
     /// The gauge of a dropped cursor keeps its last value, unless the exporter has an idle timeout.
     #[cfg(feature = "metrics")]
     pub fn record_cursor_metrics(&self) {
+        use crate::log::read::backlog;
+
         let cursors: Vec<_> =
             self.0.metadata.read().cursors().map(|(stream, name, _)| (stream, name.to_owned())).collect();
+        let (log_wide, others): (Vec<_>, _) =
+            cursors.into_iter().partition(|(stream, _)| *stream == crate::ids::StreamId::ALL);
         let mut lags = BTreeMap::<String, u64>::new();
-        for (stream, name) in cursors {
-            let lag = crate::log::read::backlog::count(&self.0.source, stream, &name);
+        for (stream, name) in others {
+            let lag = backlog::count(&self.0.source, stream, &name);
             *lags.entry(name).or_default() += lag;
+        }
+        for (_, name) in log_wide {
+            let lag = backlog::total(&self.0.source, &name);
+            lags.insert(name, lag);
         }
         metrics::describe_gauge!("stratalog_cursor_lag_records", "Unconsumed records, by cursor name");
         for (name, lag) in lags {

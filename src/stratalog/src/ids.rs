@@ -108,6 +108,12 @@ impl StreamId {
     /// The ID stored in frames and control records that do not refer to a stream.
     pub(crate) const NIL: StreamId = StreamId::from_u128(0);
 
+    /// The reserved stream that holds the *log-wide cursors*, which
+    /// [`subscribe_all`](crate::ingest::Ingest::subscribe_all) creates. It is not a collection.
+    ///
+    /// Every stream that has no cursor of the same name counts a log-wide cursor as one at its purge point.
+    pub const ALL: StreamId = StreamId::from_u128(0xa11c_011e_c710_4a11_8a11_5f3b_9d27_e640);
+
     /// Derives a stream ID from a name. The result is the same in every log.
     ///
     /// Unlike a conversion to [`StreamName`], this hashes every string, even a UUID. The result is a version 5

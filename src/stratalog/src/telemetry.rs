@@ -1,8 +1,8 @@
 //! Metrics and diagnostic events.
 //!
 //! The `metrics` feature reports to the [`metrics`](https://docs.rs/metrics/0.25) facade, and the `tracing`
-//! feature emits [`tracing`](https://docs.rs/tracing/0.1) events. Both are off by default, in which case the
-//! instrumentation is not compiled.
+//! feature emits [`tracing`](https://docs.rs/tracing/0.1) events. Only `tracing` is on by default. Without a
+//! feature, its instrumentation is not compiled.
 //!
 //! # Exporting to Prometheus
 //!

@@ -79,14 +79,14 @@ impl Case {
         let sql = "select sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::float8 from pg_stat_user_tables where schemaname = $1";
         [cpu_millis, client.query_one(sql, &[schema]).await.unwrap().get(0)]
     }
+}
 
-    fn memory_mib(&self) -> f64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.replica.process.id()))
-            .unwrap_or_default();
-        let kib =
-            status.split_once("RssAnon:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
-        kib.unwrap_or(f64::NAN) / 1_024.0
-    }
+/// Returns the anonymous resident memory of a process.
+pub(crate) fn resident_mib(pid: u32) -> f64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let kib =
+        status.split_once("RssAnon:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
+    kib.unwrap_or(f64::NAN) / 1_024.0
 }
 
 async fn usage(cases: &mut [Case], delay: Duration) -> Vec<[f64; 2]> {
@@ -152,7 +152,7 @@ pub(crate) async fn run(is_bench: bool) {
         let [idle_cpu, idle_rows] = [0, 1].map(|k| idled[n][k] - polled[n][k]);
         let name = &case.name;
         let poll = median(case.poll_seconds.clone()) * 1e3;
-        let memory = case.memory_mib();
+        let memory = resident_mib(case.replica.process.id());
         println!(
             "| {name} | {poll:.2} | {poll_cpu:.2} | {poll_rows:.0} | {idle_cpu:.0} | {idle_rows:.0} | {memory:.0} |"
         );

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod consumer;
 mod idle;
 #[path = "../support/mod.rs"]
 mod support;
@@ -156,10 +157,14 @@ impl Fixture {
 
 fn main() {
     support::serve_if_replica();
+    consumer::measure_if_consumer();
     let is_bench = std::env::args().any(|arg| arg == "--bench");
-    // It takes minutes and is not one of criterion's benchmarks, so it runs only if it is named.
+    // These take minutes and are not criterion's benchmarks, so they run only if they are named.
     if !is_bench || std::env::args().any(|arg| arg == "idle") {
         Runtime::new().unwrap().block_on(idle::run(is_bench));
+    }
+    if !is_bench || std::env::args().any(|arg| arg == "consumer") {
+        Runtime::new().unwrap().block_on(consumer::run(is_bench));
     }
     let mut criterion = Criterion::default()
         .sample_size(10)

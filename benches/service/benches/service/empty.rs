@@ -57,7 +57,7 @@ fn submit(request: SubmitRequest) -> SubmitOutcome {
 }
 
 fn read(_: ReadRequest) -> ReadResponse {
-    ReadResponse { records: PAGE.lock().clone() }
+    ReadResponse { records: PAGE.lock().clone(), ..Default::default() }
 }
 
 /// Responds to each message of a call. On the wire, a unary call is a stream of one message.

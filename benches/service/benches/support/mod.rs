@@ -64,6 +64,8 @@ pub(crate) fn serve_if_replica() {
 pub(crate) struct Replica {
     pub(crate) client: LogServiceClient<Channel>,
     #[allow(dead_code, reason = "not every benchmark uses it")]
+    pub(crate) address: SocketAddr,
+    #[allow(dead_code, reason = "not every benchmark uses it")]
     pub(crate) status: SocketAddr,
     pub(crate) process: Child,
     output: Lines<BufReader<ChildStdout>>,
@@ -80,7 +82,13 @@ impl Replica {
         let mut output = BufReader::new(process.stdout.take().unwrap()).lines();
         let [address, status] = [(); 2].map(|()| output.next().unwrap().unwrap());
         let client = LogServiceClient::connect(format!("http://{address}")).await.unwrap();
-        Replica { client, status: status.parse().unwrap(), process, output }
+        Replica {
+            client,
+            address: address.parse().unwrap(),
+            status: status.parse().unwrap(),
+            process,
+            output,
+        }
     }
 
     pub(crate) fn cpu_seconds(&mut self) -> f64 {

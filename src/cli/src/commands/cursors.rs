@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::json;
 use stratalog::ingest::{self, Ingest};
-use stratalog::{Cursor, Error, SeqId, StreamName};
+use stratalog::{Cursor, Error, SeqId, StreamId, StreamName};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
@@ -21,6 +21,9 @@ use crate::{collection, parse};
 /// all consumers of a collection have applied. Listing is read-only and can run alongside a writer. On a
 /// directory, moving or dropping a cursor takes the write lock. A consumer whose cursor is rolled back or
 /// dropped stops with an error, and resumes from the new position when it is restarted.
+///
+/// A log-wide cursor belongs to a consumer of all collections, and holds back purges in each of them until it is
+/// retired.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -40,6 +43,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     #[arg(requires = "collection", conflicts_with = "move")]
     drop: Option<String>,
+    /// Drop a cursor from the log and from every collection
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    #[arg(conflicts_with_all = ["collection", "move", "drop"])]
+    retire: Option<String>,
     /// SeqId of the last applied record, or 0 for the start of the collection
     #[arg(long, value_name = "SEQ", requires = "move")]
     #[arg(value_parser = parse::number, allow_negative_numbers = true)]
@@ -49,6 +56,45 @@ pub(crate) struct Args {
 #[derive(Debug, Serialize)]
 struct CursorList {
     cursors: Vec<CursorInfo>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    log_wide_cursors: Vec<LogWideCursor>,
+}
+
+/// The cursor of a consumer of all collections.
+#[derive(Debug, Serialize)]
+pub(super) struct LogWideCursor {
+    cursor: String,
+    /// The number of unconsumed records in all collections.
+    lag_records: u64,
+    lagging_collections: u64,
+}
+
+impl LogWideCursor {
+    /// Describes the log-wide cursors among `cursors`.
+    pub(super) fn list(log: &Ingest, cursors: &[Cursor]) -> ingest::Result<Vec<Self>> {
+        let describe = |cursor: &Cursor| {
+            let backlogs = log.backlogs(&cursor.name, 1)?;
+            Ok(LogWideCursor {
+                cursor: cursor.name.clone(),
+                lag_records: backlogs.iter().map(|backlog| backlog.records).sum(),
+                lagging_collections: backlogs.len() as u64,
+            })
+        };
+        cursors.iter().filter(|cursor| cursor.stream == StreamId::ALL).map(describe).collect()
+    }
+}
+
+impl fmt::Display for LogWideCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = escape_control(&self.cursor);
+        let records = quantity(self.lag_records, "record");
+        let collections = quantity(self.lagging_collections, "collection");
+        write!(
+            f,
+            "cursor {name} holds back purges in every collection, now of {records} in {collections}; if its \
+             consumer is gone for good, use `cursors --retire`"
+        )
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -80,7 +126,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             move_cursor(args, out, stream, |log| log.collection(stream).cursor(name).rollback(to))
         }
         (Some(stream), _, _, Some(name)) => drop_cursor(args, out, stream, name),
-        (stream, ..) => list(args, out, stream),
+        (stream, ..) => match &args.retire {
+            Some(name) => retire_cursor(args, out, name),
+            None => list(args, out, stream),
+        },
     }?;
     Ok(Exit::Success)
 }
@@ -88,9 +137,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 fn list(args: &Args, out: &mut Output, stream: Option<&StreamName>) -> Result<(), CliError> {
     let log = args.log.target().open_read_only()?;
     let mut selected = match stream {
-        Some(stream) => log.collection(stream).cursors()?,
+        Some(stream) => log.admin().holding_cursors(stream.id())?,
         None => log.status()?.cursors,
     };
+    let log_wide_cursors = LogWideCursor::list(&log, &selected)?;
+    selected.retain(|cursor| cursor.stream != StreamId::ALL);
     selected.sort_by(|a, b| (a.stream, &a.name).cmp(&(b.stream, &b.name)));
     let names = Names::load(&log, args.collection.as_ref())?;
     let mut cursors = Vec::new();
@@ -98,10 +149,12 @@ fn list(args: &Args, out: &mut Output, stream: Option<&StreamName>) -> Result<()
         let stream_end = log.collection(group[0].stream).log_offsets()?.end.previous().0;
         cursors.extend(group.iter().map(|cursor| CursorInfo::new(cursor.clone(), stream_end, &names)));
     }
-    if let Some(name) = args.collection.as_ref().filter(|_| cursors.is_empty()) {
+    if let Some(name) = stream
+        && log.collection(name).cursors()?.is_empty()
+    {
         collection::check_exists(&log, name)?;
     }
-    out.result(args.log.json, &CursorList { cursors })?;
+    out.result(args.log.json, &CursorList { cursors, log_wide_cursors })?;
     out.flush()?;
     log_directory::note_unconfirmed(&log, args.log.target().location)
 }
@@ -145,6 +198,23 @@ fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -
     }
 }
 
+fn retire_cursor(args: &Args, out: &mut Output, name: &str) -> Result<(), CliError> {
+    let log = args.log.target().open_writable()?;
+    for cursor in log.status()?.cursors.iter().filter(|cursor| cursor.name == name) {
+        collection::check_not_chromas(&log, &cursor.stream.into(), name)?;
+    }
+    let existed = log.retire_cursor(name)?;
+    log.close()?;
+    if !existed {
+        let message = format!("the log has no cursor {name:?}");
+        return Err(CliError::failed(message).suggest("cursors", "lists the cursors of the log"));
+    }
+    match args.log.json {
+        true => out.json(&json!({ "cursor": name, "retired": true })),
+        false => writeln!(out, "retired cursor {}", escape_control(name)),
+    }
+}
+
 impl CursorInfo {
     fn new(cursor: Cursor, stream_end: u64, names: &Names) -> Self {
         CursorInfo {
@@ -168,8 +238,11 @@ impl fmt::Display for CursorInfo {
 
 impl fmt::Display for CursorList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for cursor in &self.log_wide_cursors {
+            writeln!(f, "log-wide {cursor}")?;
+        }
         if self.cursors.is_empty() {
-            return writeln!(f, "no cursors");
+            return if self.log_wide_cursors.is_empty() { writeln!(f, "no cursors") } else { Ok(()) };
         }
         let header = ["collection", "cursor", "SeqId", "log offset", "lag in records"];
         let rows = self.cursors.iter().map(|cursor| {

@@ -87,7 +87,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = name.id();
     let ((before, point), freed) = args.log.target().remove_records(|log| {
         let before = collection::check_exists(log, name)?.log_offsets.start.previous().0;
-        let cursors = log.collection(stream).cursors()?;
+        let cursors = log.admin().holding_cursors(stream)?;
         note_chromas(&cursors);
         if args.consumed && cursors.is_empty() {
             output::note(format_args!("collection {name} has no cursor, so --consumed purges nothing"));

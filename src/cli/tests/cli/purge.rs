@@ -332,3 +332,32 @@ fn records_that_chroma_has_compacted_are_not_consumed() {
         assert_eq!(output.json()["purged_records"], 0);
     }
 }
+
+#[test]
+fn log_wide_cursor_is_shown_until_it_is_retired() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let log = log_from_one(&dir);
+    drop(log.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap());
+    append_lines(&log, "x", &numbered(0..3));
+    drop(log);
+    for command in ["stat", "cursors"] {
+        let text = run(&format!("{command} --dir {dir}")).text();
+        assert!(
+            text.contains("indexer holds back purges in every collection, now of 3 records in 1 "),
+            "{text}"
+        );
+        let json = run(&format!("{command} --dir {dir} --json")).json();
+        let expected =
+            serde_json::json!([{ "cursor": "indexer", "lag_records": 3, "lagging_collections": 1 }]);
+        assert_eq!(json["log_wide_cursors"], expected);
+    }
+    assert_eq!(run(&format!("stat --dir {dir} --json")).json()["streams"], 1);
+    let purge = format!("purge --dir {dir} --collection x --to 4");
+    run(&purge).fails_with(1, "\"indexer\"");
+
+    run(&format!("cursors --dir {dir} --retire indexer")).success();
+    run(&purge).success();
+    assert_eq!(run(&format!("cursors --dir {dir}")).text(), "no cursors\n");
+    run(&format!("cursors --dir {dir} --retire indexer")).fails_with(1, "no cursor");
+}

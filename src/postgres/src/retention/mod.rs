@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::failure::{decode_error, invalid};
 use crate::query::{Outcome, Query, get, params, to_bigint, uuid};
 use crate::schema::versioned;
-use crate::store::Store;
+use crate::store::{Store, all_collections, missing_cursor};
 
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The minimum pause after a round, as a multiple of its duration, which limits the load on the server.
@@ -30,10 +30,43 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const PURGES_PER_COMMIT: usize = 256;
 
-const EXPIRED_BY_TIME: &str = concat!(include_str!("expired_by_time.sql"), include_str!("purgeable.sql"));
-const EXPIRED_BY_TIMESTAMP: &str =
-    concat!(include_str!("expired_by_timestamp.sql"), include_str!("purgeable.sql"));
-const EXPIRED_BY_SIZE: &str = concat!(include_str!("expired_by_size.sql"), include_str!("purgeable.sql"));
+/// Completes a query for expired records, so that it selects the collections whose purge point can move.
+macro_rules! purgeable {
+    ($expired:literal) => {
+        concat!(
+            include_str!($expired),
+            include_str!("purgeable.sql"),
+            "and ($1 is not null or ",
+            missing_cursor!("id"),
+            " is null)"
+        )
+    };
+}
+
+const EXPIRED_BY_TIME: &str = purgeable!("expired_by_time.sql");
+const EXPIRED_BY_TIMESTAMP: &str = purgeable!("expired_by_timestamp.sql");
+const EXPIRED_BY_SIZE: &str = purgeable!("expired_by_size.sql");
+/// Purges the collections $1 through the log offsets $4, except those that lack a log-wide cursor. If $5 is set,
+/// only the cursor of that name counts.
+const PURGE: &str = versioned!(concat!(
+    "report(null, purge_expired($1, $2, $3, array(
+        select case when $5 is not null or ",
+    missing_cursor!("id"),
+    " is null then upto else 0 end
+        from unnest($1, $4) with ordinality expired (id, upto, number) order by number
+    ), $5))"
+));
+/// Creates the log-wide cursors that the collections $1 lack, at their purge points.
+const CREATE_MISSING_CURSORS: &str = versioned!(
+    "count(advance_cursor(id, gen_random_uuid(), 1, name, cursor_generation, seq_at(id, purged_offset)))",
+    concat!(
+        "(select id, log_wide.name, cursor_generation, purged_offset from collections, cursors log_wide
+        where id = any($1) and log_wide.collection = ",
+        all_collections!(),
+        " and not exists (select from cursors own where own.collection = id and own.name = log_wide.name)
+        order by id) missing"
+    )
+);
 const TOTALS: &str = "
     select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_log_micros), 0)
     from collections where has_records";
@@ -107,9 +140,14 @@ impl Policy {
         for rows in rows.chunks(PURGES_PER_COMMIT) {
             let points = rows.iter().map(|row| Ok((get::<Uuid>(row, 0)?, get::<i64>(row, 1)?)));
             let (ids, offsets): (Vec<_>, Vec<_>) = points.collect::<Result<_>>()?;
+            if self.past_cursors {
+                // A cursor that its consumer creates later would start after these records, and hide their loss.
+                let query = Query::write(CREATE_MISSING_CURSORS, params![ids.clone()]);
+                store.database.call(&query, store.deadline()).await?;
+            }
             let purge = |caller, number| {
                 let params = params![ids.clone(), caller, number, offsets, self.only_cursor()];
-                Query::write(versioned!("report(null, purge_expired($1, $2, $3, $4, $5))"), params)
+                Query::write(PURGE, params)
             };
             let response = store.database.call_idempotent(purge, store.deadline()).await?;
             let (Outcome::Done(_, records), _) = response.outcome()? else {

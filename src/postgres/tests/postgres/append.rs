@@ -302,3 +302,25 @@ fn repeated_batches_are_detected_as_on_a_directory() {
         assert_eq!(wait(submit("ee", 0)), 11);
     }
 }
+
+#[test]
+fn batch_behind_its_producers_other_batch_reports_the_queue() {
+    let schema = schema();
+    let ingest = open(&schema);
+    ingest.submit_embedding(collection(1), &record("a")).unwrap();
+    let lock = crate::support::Transaction::begin(&format!("update {schema}.collections set name = name"));
+    let submit = |id, sequence| {
+        let batch = stratalog::Batch::encode(&[record("b")]).unwrap().fail_if_full();
+        ingest
+            .collection(collection(id))
+            .submit(batch.producer(stratalog::ProducerId::from_u128(1), sequence))
+    };
+    let first = submit(1, 1).unwrap();
+    let result = submit(2, 2).map(drop);
+    lock.commit();
+    first.wait().unwrap();
+    assert!(
+        matches!(result, Err(Error::Log(stratalog::Error::QueueFull { queued_bytes: 1.., limit })) if limit == 256 << 20),
+        "{result:?}"
+    );
+}

@@ -110,6 +110,9 @@ fn frozen_dump_is_read_and_continued() {
     let ingest = options("stratalog").connect(&url).unwrap();
     frozen::assert_contents(&ingest, "0.1.0/postgres");
     frozen::assert_continues(&ingest);
+    drop(ingest.subscribe_all(Start::cursor("indexer"), |_, _| Err("not now".into())).unwrap());
+    let last = ingest.submit_embedding("new", &record("a")).unwrap();
+    assert!(ingest.collection("new").purge(last).is_err(), "a log-wide cursor needs no change to the schema");
 }
 
 #[test]

@@ -158,3 +158,31 @@ fn age_limits_stop_at_cursors_or_overrun_them() {
         .connect(&address())
         .unwrap_err();
 }
+
+#[test]
+fn consumer_of_all_learns_that_retention_has_passed_its_cursor() {
+    let retention = Retention::new().max_stream_bytes(1);
+    let ingest = options(&schema()).retention_past_cursors(retention).connect(&address()).unwrap();
+    let subscribe = || ingest.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap();
+    drop(subscribe());
+    (0..2).for_each(|_| _ = ingest.submit_embedding(A, &record("a")).unwrap());
+    wait_until("a record is purged", || ingest.collection(A).purge_point().unwrap().is_some());
+    let all = subscribe();
+    wait_until("it stops", || all.status().unwrap()[0].state == stratalog::SubscriptionState::Stopped);
+}
+
+#[test]
+fn delayed_purge_spares_records_that_follow_a_log_wide_cursor() {
+    let schema = schema();
+    let ingest = open(&schema);
+    ingest.submit_embeddings(A, &[record("a"), record("b")]).unwrap();
+    ingest.collection(A).cursor("fast").advance(seq_id(&ingest, A, 1)).unwrap();
+    // The purge has taken its snapshot by the time that it waits for the lock.
+    let lock = Transaction::begin(&format!("update {schema}.collections set name = name"));
+    let purge = testkit::spawn_with(&ingest, |ingest| ingest.purge_log(A));
+    lock.wait_until_blocking();
+    ingest.collection(stratalog::StreamId::ALL).cursor("slow").open().unwrap();
+    sql(&address(), &format!("update {schema}.cursors set log_offset = 2 where name = 'fast'"));
+    lock.commit();
+    assert_eq!(purge.join().unwrap().unwrap().unwrap().log_offset, LogOffset(1));
+}

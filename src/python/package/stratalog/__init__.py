@@ -14,7 +14,7 @@ from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, repair, restore, verify
 from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
-from .ingest import Collection, Ingest, Subscription
+from .ingest import Collection, CollectionProgress, Ingest, Subscription, Subscriptions
 from .log import Log, Stream
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
 
@@ -22,6 +22,7 @@ connect = Ingest.connect
 
 __all__ = [
     "Collection",
+    "CollectionProgress",
     "Cursor",
     "Error",
     "Ingest",
@@ -41,6 +42,7 @@ __all__ = [
     "StreamInfo",
     "StreamStats",
     "Subscription",
+    "Subscriptions",
     "__version__",
     "connect",
     "repair",

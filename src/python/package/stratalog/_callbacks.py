@@ -21,7 +21,7 @@ _ADVICE = "a callback must handle its records before it returns; use Collection.
 
 
 def invoke(
-    callback: Callable[..., object], args: tuple[object, ...], should_log: bool
+    callback: Callable[..., object], args: tuple[object, ...], collection: str, should_log: bool
 ) -> tuple[str, bool] | None:
     """Run a callback for the extension. If it fails, return the reason and whether it is permanent."""
     try:
@@ -30,7 +30,7 @@ def invoke(
         is_interrupt = isinstance(error, (SystemExit, KeyboardInterrupt))
         reaches_caller = is_interrupt and get_ident() == main_thread().ident
         if should_log and not reaches_caller and not is_thread_abandoned():
-            logger.warning("subscription callback failed", exc_info=True)
+            logger.warning("a subscription callback failed for collection %s", collection, exc_info=True)
         if is_interrupt:
             raise
         return f"{type(error).__name__}: {error}", isinstance(error, PermanentError)

@@ -96,7 +96,8 @@ class Options(CommonOptions, total=False):
     compact_in_background: Compaction | None
     """The thresholds for background compaction, or ``None`` to disable it. Defaults to 0.5 and 1 MiB."""
     read_mode: Literal["mapped", "positioned"]
-    """``"positioned"`` copies data instead of mapping it, so disk errors raise instead of causing SIGBUS."""
+    """``"positioned"`` (the default) copies the data that it reads. ``"mapped"`` reads faster, but each record
+    that you keep then holds its whole segment on the disk, even after a purge, and a disk error causes SIGBUS."""
 
 
 class StreamInfo(NamedTuple):

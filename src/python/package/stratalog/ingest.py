@@ -7,7 +7,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from types import EllipsisType
+from typing import Any, NamedTuple
 
 import numpy.typing as npt
 from typing_extensions import Self, Unpack
@@ -49,45 +50,12 @@ class ClientOptions(CommonOptions, total=False):
     """The PEM private key for ``certificate``."""
 
 
-class Subscription:
-    """A handle returned by ``Collection.subscribe``. As a context manager, it unsubscribes on exit."""
+class _Subscriber:
+    """What the results of ``subscribe`` and ``subscribe_all`` have in common."""
 
     def __init__(self, store: _native.Store, id: str) -> None:
         self._store = store
         self.id = id
-
-    @property
-    def status(self) -> dict[str, Any]:
-        """A dict of ``state``, ``seq_id``, ``lag_records``, ``delivered``, ``failures``, ``last_error``."""
-        return _native.subscription(self._store, self.id) or {"state": "unsubscribed"}
-
-    def wait_for(self, seq_id: int, timeout: float | None = None) -> bool:
-        """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
-
-        This also waits for the subscription's cursor. Returns ``False`` if ``timeout`` seconds pass first.
-
-        Raises:
-            SubscriptionFailingError: The callback is failing when the timeout expires or, without a timeout,
-                has failed ten times in a row. The subscription keeps retrying.
-            InvalidArgumentError: ``seq_id`` is not committed, the subscription terminated before reaching
-                it, or the caller is a callback.
-        """
-        remaining = math.inf if timeout is None else timeout
-        deadline = time.monotonic() + remaining
-        max_attempts = None
-        while True:
-            try:
-                # Short waits let the interpreter handle signals.
-                if self._store.wait_for(self.id, seq_id, min(remaining, 0.1)):
-                    return True
-                if time.monotonic() >= deadline:
-                    return False
-            except SubscriptionFailingError as error:
-                # The cause of earlier failures may be gone, so at least one more attempt has to fail.
-                max_attempts = max_attempts or max(_MAX_AWAITED_ATTEMPTS, error.attempts + 1)
-                if time.monotonic() >= deadline or (timeout is None and error.attempts >= max_attempts):
-                    raise
-            remaining = max(deadline - time.monotonic(), 0)
 
     def unsubscribe(self, timeout: float | None = None) -> bool:
         """End the subscription and wait for a running callback, for at most ``timeout`` seconds.
@@ -106,8 +74,60 @@ class Subscription:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.unsubscribe(timeout_after(error))
 
+
+class Subscription(_Subscriber):
+    """A handle returned by ``Collection.subscribe``. As a context manager, it unsubscribes on exit."""
+
+    @property
+    def status(self) -> dict[str, Any]:
+        """A dict of ``state``, ``seq_id``, ``lag_records``, ``delivered``, ``failures``, ``last_error``."""
+        return _native.subscription(self._store, self.id) or {"state": "unsubscribed"}
+
+    def wait_for(self, seq_id: int, timeout: float | None = None) -> bool:
+        """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
+
+        This also waits for the subscription's cursor. Returns ``False`` if ``timeout`` seconds pass first.
+
+        Raises:
+            SubscriptionFailingError: The callback is failing when the timeout expires or, without a timeout,
+                has failed ten times in a row. The subscription keeps retrying.
+            InvalidArgumentError: ``seq_id`` is not committed, the subscription terminated before reaching
+                it, or the caller is a callback.
+        """
+        return _wait(partial(self._store.wait_for, self.id, seq_id), timeout)
+
     def __repr__(self) -> str:
         return f"<Subscription {self.id}, {self.status['state']}>"
+
+
+class CollectionProgress(NamedTuple):
+    """A collection that lags, fails or has stopped."""
+
+    collection: StreamName
+    state: str
+    """``"backfilling"`` if the collection merely lags, and otherwise ``"retrying"`` or ``"stopped"``."""
+    lag_records: int
+    """The number of records after the collection's cursor."""
+    last_error: str | None
+
+
+class Subscriptions(_Subscriber):
+    """A handle returned by ``Ingest.subscribe_all``. As a context manager, it unsubscribes on exit."""
+
+    @property
+    def status(self) -> list[CollectionProgress]:
+        """The collections that lag, fail or have stopped. The list is empty if everything is consumed.
+
+        A stopped collection stays stopped until it is deleted or ``subscribe_all`` is called again.
+        """
+        return [CollectionProgress(*progress) for progress in self._store.progress(self.id)]
+
+    def wait_for(self, collection: StreamName, seq_id: int, timeout: float | None = None) -> bool:
+        """Wait until a collection's records through ``seq_id`` are consumed. See ``Subscription.wait_for``."""
+        return _wait(partial(self._store.wait_for_collection, self.id, collection, seq_id), timeout)
+
+    def __repr__(self) -> str:
+        return f"<Subscriptions {self.id}>"
 
 
 class Collection(BaseStream):
@@ -233,19 +253,33 @@ class Collection(BaseStream):
             start = page[-1].log_offset + 1
 
     def follow(
-        self, start: int | str | None = 0, end: int | None = None, *, max_batch_records: int = 1024
+        self,
+        start: int | str | EllipsisType | None = ...,
+        end: int | None = None,
+        *,
+        max_batch_records: int = 1024,
+        advance_cursor: bool | None = None,
     ) -> Follower:
         """Return an asynchronous iterator over batches of existing records and then new ones.
 
         See ``subscribe`` for ``start``, which is resolved when the iteration begins. After a timeout, a
         cancellation or a ``RetryError``, the same iterator continues without losing records.
+
+        If ``start`` is a cursor, it advances past a batch when the next one is requested or the range ends. A
+        batch after which you leave the loop is therefore delivered again. Pass ``advance_cursor=False`` if you
+        save your work later, and advance the cursor yourself.
+
+        Raises:
+            DeletedError: ``start`` is a cursor, and the collection was deleted.
         """
-        return Follower(partial(self._store.pull_async, self.name, start, end, max_batch_records))
+        return Follower(
+            partial(self._store.pull_async, self.name, start, end, max_batch_records, advance_cursor)
+        )
 
     def subscribe(
         self,
         consume: Callable[[_native.Records], object],
-        start: int | str | None = 0,
+        start: int | str | EllipsisType | None = ...,
         end: int | None = None,
         *,
         dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
@@ -256,15 +290,17 @@ class Collection(BaseStream):
         If ``consume`` raises, the batch is retried with backoff for as long as it takes, or until
         ``max_attempts``. The ``stratalog`` logger receives one exception in 30 seconds, and every stop.
         ``PermanentError`` stops the subscription instead. So does returning an awaitable, future or
-        generator: the cursor does not advance, and ``status["last_error"]`` gives the reason.
+        generator: the cursor does not advance, and ``status["last_error"]`` gives the reason. ``sys.exit``
+        and deleting the collection also stop it.
 
         Args:
             consume: A synchronous function that handles one batch.
             start: An exclusive SeqId, a cursor name, or ``None`` for new records only. A cursor advances after
-                each successful call.
+                each successful call. By default, delivery begins at the oldest remaining record.
             end: The last SeqId to deliver.
-            dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
-                function receives that record and the error message, and delivery continues after it.
+            dead_letter: If set, ``PermanentError`` or reaching ``max_attempts`` splits the batch until a single
+                record fails. This function receives that record and the error message, and delivery continues
+                after it.
             **options: ``inline=True`` runs the callback before ``append`` returns. ``advance_cursor=False``
                 leaves the ``start`` cursor to a consumer that saves its work later. ``purge=True`` purges
                 what all cursors have consumed. ``allow_unsynced=True`` skips the sync that otherwise precedes
@@ -315,10 +351,69 @@ class Ingest(BaseLog):
         """Return a handle to the collection with this name or ID. An ID is a ``UUID``, or its ``str``."""
         return Collection(self._store, name)
 
+    def subscribe_all(
+        self,
+        consume: Callable[[StreamName, _native.Records], object],
+        start: str,
+        *,
+        dead_letter: Callable[[StreamName, _native.LogRecord, str], object] | None = None,
+        **options: Any,
+    ) -> Subscriptions:
+        """Deliver the records of every collection, present and future, to ``consume``.
+
+        Each collection has its own order, cursor and retries, as if by ``Collection.subscribe``, so ``consume``
+        runs for several collections at once. One that is deleted and created again is consumed again.
+
+        Once this has returned, the cursor holds back purges in every collection, even in one that is created
+        while no consumer is running. It does so until ``retire_cursor`` is called.
+
+        Args:
+            consume: A synchronous function that receives a collection and one batch of its records. The
+                collection is its name, or its ``UUID`` if it was not written by name.
+            start: The name of the cursor.
+            dead_letter: As for ``subscribe``, but it receives the collection first.
+            **options: Those of ``subscribe``, except for ``inline``.
+        """
+        if dead_letter is not None:
+            options["dead_letter"] = synchronous(dead_letter)
+        id = self._store.subscribe_all(synchronous(consume), {"start": start} | options)
+        _SUBSCRIPTIONS.add((self._store, id))
+        return Subscriptions(self._store, id)
+
+    def retire_cursor(self, name: str) -> bool:
+        """Remove a cursor from the log and from every collection, and return whether it existed.
+
+        Call this when a consumer of ``subscribe_all`` is gone for good, or its cursor will fill the disk.
+
+        Raises:
+            SubscriptionConflictError: ``subscribe_all`` on this handle is still using the cursor.
+        """
+        return self._store.retire_cursor(name)
+
     def reset(self) -> None:
         """Remove all collections, cursors and subscriptions. SeqIds are not reused."""
         self._store.reset()
         forget_subscriptions(self._store)
+
+
+def _wait(wait: Callable[[float], bool], timeout: float | None) -> bool:
+    """Implement ``wait_for`` with ``wait``, which waits for the given number of seconds."""
+    remaining = math.inf if timeout is None else timeout
+    deadline = time.monotonic() + remaining
+    max_attempts = None
+    while True:
+        try:
+            # Short waits let the interpreter handle signals.
+            if wait(min(remaining, 0.1)):
+                return True
+            if time.monotonic() >= deadline:
+                return False
+        except SubscriptionFailingError as error:
+            # The cause of earlier failures may be gone, so at least one more attempt has to fail.
+            max_attempts = max_attempts or max(_MAX_AWAITED_ATTEMPTS, error.attempts + 1)
+            if time.monotonic() >= deadline or (timeout is None and error.attempts >= max_attempts):
+                raise
+        remaining = max(deadline - time.monotonic(), 0)
 
 
 def _column_batch(

@@ -11,7 +11,7 @@ use std::time::Duration;
 use stratalog::backend::CHROMA_RETENTION_CURSOR;
 use stratalog::ingest::{Cancellation, Ingest, Result};
 use stratalog::telemetry::report_background_error;
-use stratalog::{Backlog, LogOffset, StreamId};
+use stratalog::{Backlog, Cursor, LogOffset, StreamId};
 use tokio::time;
 use tracing::info;
 
@@ -131,7 +131,11 @@ fn purge_confirmed(
     if markers.is_saved() {
         return collection.delete().map(|()| true);
     }
-    let cursors = collection.cursors()?.into_iter().filter(|cursor| cursor.name != CHROMA_RETENTION_CURSOR);
+    let cursors = ingest
+        .admin()
+        .holding_cursors(id)?
+        .into_iter()
+        .filter(|cursor| cursor.name != CHROMA_RETENTION_CURSOR);
     let upto = cursors.map(|cursor| cursor.log_offset).fold(last, LogOffset::min);
     let is_confirmed = position >= Some(upto);
     if is_confirmed
@@ -159,10 +163,7 @@ fn purge_confirmed(
 pub(super) fn report_deleted(reconciler: &Reconciler, id: StreamId) -> Result<()> {
     let ingest = &reconciler.state.ingest;
     let View { offsets: range, markers, .. } = View::read(ingest, id)?;
-    // A collection with other cursors is still in use outside Chroma.
-    let is_shared =
-        ingest.collection(id).cursors()?.iter().any(|cursor| !CHROMA_CURSORS.contains(&&*cursor.name));
-    if range.is_empty() || !markers.is_owned() || is_shared {
+    if range.is_empty() || !markers.is_owned() || is_shared(ingest, id, range.end)? {
         return Ok(());
     }
     let now = ingest.admin().clock_micros()?;
@@ -187,6 +188,18 @@ pub(super) fn report_deleted(reconciler: &Reconciler, id: StreamId) -> Result<()
         info!(suppressed, "Chroma reported collection {id} as deleted");
     }
     markers.set_deletion(ingest, Deletion { end: range.end, first_reported, last_reported: now })
+}
+
+/// Returns whether a collection that ends at `end` is still in use outside Chroma.
+///
+/// A consumer of all collections has no interest in any particular one, so it only has to finish.
+fn is_shared(ingest: &Ingest, id: StreamId, end: LogOffset) -> Result<bool> {
+    let log_wide = ingest.collection(StreamId::ALL).cursors()?;
+    let has_finished = |cursor: &Cursor| {
+        cursor.log_offset.next() >= end && log_wide.iter().any(|other| other.name == cursor.name)
+    };
+    let cursors = ingest.admin().holding_cursors(id)?;
+    Ok(cursors.iter().any(|cursor| !CHROMA_CURSORS.contains(&&*cursor.name) && !has_finished(cursor)))
 }
 
 /// Returns the compaction backlogs of Chroma's collections, excluding deleted collections.

@@ -232,7 +232,7 @@ impl Reconciler {
     /// Refuses a collection in which skipping to `position` would take records away from another consumer.
     fn refuse_if_unconsumed(&self, view: &View, position: LogOffset) -> RpcResult<()> {
         let id = view.id;
-        for cursor in self.state.ingest.collection(id).cursors()? {
+        for cursor in self.state.ingest.admin().holding_cursors(id)? {
             if cursor.log_offset.next() < view.offsets.end && !CHROMA_CURSORS.contains(&&*cursor.name) {
                 let message = format!(
                     "collection {id} ends before Chroma's position {position}, probably because of a restore. Pushes \

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use prost::Message as _;
 use stratalog::backend::ReadFrom;
 use stratalog::{LogOffset, SeqId};
 use stratalog_proto::response::ResponseFormat;
@@ -11,8 +12,8 @@ use crate::error::RpcResult;
 use crate::limits::{Page, PageSize, Queue, Reservation};
 use crate::state::State;
 use crate::telemetry::metrics::StreamKind;
-use crate::v1::ReadRequest;
 use crate::v1::read_request::Start;
+use crate::v1::{ReadRequest, ReadResponse};
 
 const DEFAULT_PAGE_BYTES: u64 = 1 << 20;
 const DEFAULT_PAGE_RECORDS: u32 = 10_000;
@@ -78,7 +79,9 @@ fn read_page(
     records.last().map_or(Ok(()), |last| state.ingest.admin().sync_through(last.seq_id))?;
     let next = records.last().map_or(start, |last| Start::AfterSeqId(last.seq_id.0));
     let format = if request.operations { ResponseFormat::ReadOperations } else { ResponseFormat::ReadStored };
-    Ok(Ok((Page::new(records, format, memory, &state.budget)?, next)))
+    let last_deleted_log_offset = state.ingest.admin().last_deleted(id).0;
+    let other_fields = ReadResponse { records: Vec::new(), last_deleted_log_offset }.encode_to_vec();
+    Ok(Ok((Page::new(records, format, &other_fields, memory, &state.budget)?, next)))
 }
 
 /// Streams pages at the client's pace, and waits for new commits once the client has caught up.

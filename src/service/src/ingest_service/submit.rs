@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::stream;
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{Cancellation, Error, PendingSubmit, RecordView};
-use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId, StreamId};
+use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId, StreamId, StreamName};
 use stratalog_proto::record::from_wire;
 use stratalog_proto::status;
 use tokio::sync::mpsc;
@@ -190,7 +190,11 @@ fn submit_batch(
             .try_push_with(|bytes| record.encode_into(bytes))
             .map_err(|error| invalid_record(index, error))?;
     }
-    state.ingest.collection(id).submit((&batch, &options)).map_err(append_error)
+    let collection = request.name.as_ref().map_or(id.into(), StreamName::from);
+    if collection.id() != id {
+        return Err(invalid_argument(format!("the name is not that of collection {id}")));
+    }
+    state.ingest.collection(collection).submit((&batch, &options)).map_err(append_error)
 }
 
 /// PostgreSQL fails one append after it has lost the service's previous one, which may have been any client's.

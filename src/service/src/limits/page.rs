@@ -64,7 +64,7 @@ fn buffer_bytes(budget: &Budget) -> u64 {
 pub(crate) struct Page {
     records: vec::IntoIter<LogRecord>,
     format: ResponseFormat,
-    /// The message's header, until it has been sent.
+    /// The message's header and its fields other than the records, until they have been sent.
     header: Vec<u8>,
     /// The encoded size of `records`.
     remaining: usize,
@@ -72,17 +72,19 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Creates a page, and releases the part of `memory` that it does not need.
+    /// Creates a page, and releases the part of `memory` that it does not need. `other_fields` is the encoded rest
+    /// of the message.
     pub(crate) fn new(
         records: Vec<LogRecord>,
         format: ResponseFormat,
+        other_fields: &[u8],
         mut memory: Reservation,
         budget: &Budget,
     ) -> Result<Self, Status> {
-        let remaining = records.iter().map(|entry| format.encoded_len(entry)).sum();
+        let remaining: usize = records.iter().map(|entry| format.encoded_len(entry)).sum();
         let unused_buffer = buffer_bytes(budget).saturating_sub(remaining as u64);
         memory.shrink_to(PageSize::of(&records).cost(budget) - unused_buffer);
-        let header = messages::header(remaining)?.to_vec();
+        let header = [&messages::header(other_fields.len() + remaining)?, other_fields].concat();
         Ok(Page { records: records.into_iter(), format, header, remaining, memory: Arc::new(memory) })
     }
 

@@ -619,3 +619,30 @@ async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_chroma_is
     assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(6));
     service.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_of_all_collections_delays_purges_until_it_has_finished() {
+    let mut service = TestServer::with_config(purge_promptly).await;
+    let ingest = service.ingest.clone();
+    let subscribe = || ingest.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap();
+    drop(subscribe());
+    let ids = [new_id(), new_id()];
+    let [compacted, deleted] = &ids;
+    for id in &ids {
+        service.push(id, 10).await.unwrap();
+    }
+    service.update(compacted, 6).await.unwrap();
+    for (expected, is_consuming) in [([10, 10], false), ([4, 0], true)] {
+        let indexer = is_consuming.then(subscribe);
+        if let Some(indexer) = &indexer {
+            tokio::task::block_in_place(|| {
+                testkit::wait_until("it finishes", || indexer.status().unwrap().is_empty())
+            });
+        }
+        service.report_deleted(&[deleted]).await;
+        tokio::time::sleep(Duration::from_millis(1_100)).await;
+        service.report_deleted(&[deleted]).await;
+        purge_compacted(&mut service, &ids, &expected).await;
+    }
+    service.shutdown().await;
+}

@@ -136,9 +136,17 @@ async fn direct_encoding_equals_prost() {
         let unix_micros = entry.unix_micros;
         let position = v1::Record { seq_id, log_offset, unix_micros, ..Default::default() };
         let stored = v1::Record { record: entry.record.payload().clone(), ..position.clone() };
-        assert_encodes(ResponseFormat::ReadStored, entry, &v1::ReadResponse { records: vec![stored] });
+        assert_encodes(
+            ResponseFormat::ReadStored,
+            entry,
+            &v1::ReadResponse { records: vec![stored], ..Default::default() },
+        );
         let operation = v1::Record { operation: message, ..position };
-        assert_encodes(ResponseFormat::ReadOperations, entry, &v1::ReadResponse { records: vec![operation] });
+        assert_encodes(
+            ResponseFormat::ReadOperations,
+            entry,
+            &v1::ReadResponse { records: vec![operation], ..Default::default() },
+        );
     }
     // The response is sent in several chunks.
     assert_eq!(service.pull(&id.to_string(), 1, records.len() as i32).await.unwrap(), pulled);

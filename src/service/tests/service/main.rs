@@ -12,6 +12,7 @@ mod chroma;
 mod compaction;
 mod configuration;
 mod conformance;
+mod consumers;
 mod cursors;
 #[cfg(feature = "postgres")]
 mod differential;

@@ -446,3 +446,18 @@ fn only_empty_collections_are_continued() {
     let append = |id| ingest.collection(id).append(&[OperationRecord::delete("b")]).unwrap();
     assert_eq!(ids.map(|id| append(id).first_log_offset.0), [10, 1, 2, 40, 90, 60]);
 }
+
+#[test]
+fn log_wide_cursor_is_copied() {
+    let logs = [filled(TestLog::directory_only()), TestLog::new(), TestLog::directory_only()];
+    let source = logs[0].open();
+    drop(source.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Err("not now".into())).unwrap());
+    source.close().unwrap();
+    for pair in logs.windows(2) {
+        assert_eq!(run(&pair[0], &pair[1], |_, _| ()).unwrap().collections, 2);
+    }
+    let target = logs[2].open();
+    let new = StreamId::from_u128(3);
+    append(&target, new, 1);
+    assert_fails(target.collection(new).purge(seq_id(&target, new, 1)), "blocked by cursor \"indexer\"");
+}

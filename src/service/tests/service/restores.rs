@@ -326,10 +326,10 @@ fn restarts_purges_forks_and_resets_are_not_mistaken_for_rollbacks() {
         let was_reset = client.collection(A).cursors().unwrap().is_empty();
         write(&client, A, 5);
         if was_reset {
-            // The subscription lost its cursor, but the client remains usable.
+            // The subscription lost its collection, but the client remains usable.
             wait_until("the subscription reports the removal", || {
                 let status = client.subscription(&subscriber.id).unwrap().unwrap();
-                status.last_error.is_some_and(|error| error.contains("rolled back or removed"))
+                status.last_error.is_some_and(|error| error.contains("was deleted"))
             });
             client.unsubscribe(&subscriber.id).unwrap();
             subscriber = Subscriber::new(&client);

@@ -29,11 +29,16 @@ struct State {
 struct Entry {
     status: Option<CollectionStatus>,
     pins: usize,
+    /// Whether the observers have yet to learn of a deletion.
+    has_new_deletion: bool,
 }
 
 impl Entry {
-    /// Updates can arrive out of order, so each field only moves forward. Returns whether records were added.
+    /// Updates can arrive out of order, so each field only moves forward. Returns whether records were added or
+    /// deleted.
     fn merge(&mut self, update: &CollectionStatus) -> bool {
+        self.has_new_deletion |=
+            self.status.as_ref().is_some_and(|status| update.last_deleted > status.last_deleted);
         let status = self.status.get_or_insert_with(|| CollectionStatus::new(SeqId(0)));
         let has_grown = update.newest_seq_id > status.newest_seq_id;
         status.committed = status.committed.max(update.committed);
@@ -41,10 +46,11 @@ impl Entry {
         status.log_offsets.start = status.log_offsets.start.max(update.log_offsets.start);
         status.log_offsets.end = status.log_offsets.end.max(update.log_offsets.end);
         status.is_fork |= update.is_fork;
+        status.last_deleted = status.last_deleted.max(update.last_deleted);
         if update.purged.map(|point| point.log_offset) > status.purged.map(|point| point.log_offset) {
             status.purged = update.purged;
         }
-        has_grown
+        has_grown || self.has_new_deletion
     }
 }
 
@@ -55,7 +61,7 @@ impl StatusCache {
         self.state.lock().entries.get(&id)?.status.clone()
     }
 
-    /// Merges `status` into the cache. Returns whether the collection has grown.
+    /// Merges `status` into the cache. Returns whether the collection has grown or been deleted.
     pub fn insert(&self, id: StreamId, status: &CollectionStatus) -> bool {
         self.state.lock().entries.entry(id).or_default().merge(status)
     }
@@ -91,8 +97,13 @@ impl StatusCache {
         self.state.lock().invalidations
     }
 
-    /// Wakes the consumers of a collection that has grown or failed. The caller must not hold a lock.
+    /// Wakes the consumers of a collection that has grown, been deleted or failed. The caller must not hold a lock.
     pub fn notify(&self, id: StreamId) {
+        let take = |entry: &mut Entry| std::mem::take(&mut entry.has_new_deletion);
+        let is_deleted = self.state.lock().entries.get_mut(&id).is_some_and(take);
+        if is_deleted {
+            self.observers.deleted(id);
+        }
         self.observers.committed(std::iter::once(id));
     }
 

@@ -89,6 +89,10 @@ impl Feed for CachedFeed {
         self.cache.get(stream).is_some_and(|status| status.is_fork)
     }
 
+    fn last_deleted(&self, stream: StreamId) -> LogOffset {
+        self.cache.get(stream).map_or(LogOffset(0), |status| status.last_deleted)
+    }
+
     fn check_not_purged(&self, stream: StreamId, position: SeqId) -> Result<()> {
         match self.purge_point(stream)? {
             Some(PurgePoint { seq_id, log_offset }) if position < seq_id => {

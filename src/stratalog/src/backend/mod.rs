@@ -29,7 +29,7 @@ pub use crate::log::{CursorState, CursorUpdate, MIGRATED};
 use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
-    Record, Retention, SeqId, StreamId,
+    Record, Retention, SeqId, StreamId, StreamName,
 };
 
 /// The target number of records in one [page](Backend::read_page).
@@ -137,10 +137,15 @@ pub trait Backend: Send + Sync {
     fn check_open(&self) -> Result<()>;
 
     /// Enqueues a batch behind earlier ones for the collection. The batch is non-empty and within the limits, and
-    /// `options` replace its own.
+    /// `options` replace its own. The collection's name, if it has one, is valid and must be stored with the batch.
     ///
     /// The [`StatusCache`] must include the batch by the time the returned future succeeds.
-    fn submit(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<PendingSubmit>;
+    fn submit(
+        &self,
+        collection: &StreamName,
+        batch: &Batch,
+        options: &AppendOptions,
+    ) -> Result<PendingSubmit>;
 
     /// Submits a batch unless it equals the newest records and none of them predates `since`, in microseconds
     /// since the Unix epoch. The default reads those records and submits conditionally.
@@ -149,13 +154,18 @@ pub trait Backend: Send + Sync {
     }
 
     /// Submits a batch and blocks until it is committed.
-    fn append(&self, id: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended>;
+    fn append(&self, collection: &StreamName, batch: &Batch, options: &AppendOptions) -> Result<Appended>;
+
+    /// Returns the size of the batches in the queue and the queue's limit, in bytes. Must not block.
+    fn queue_usage(&self) -> (u64, u64);
 
     /// Waits for the batches in flight, and makes all earlier writes durable.
     fn sync(&self) -> Result<()>;
 
     /// Reads committed records up to both limits. The first record is returned even if it exceeds
     /// `max_bytes`. The result may stop before a record that cannot be read.
+    ///
+    /// The [`StatusCache`] must include any deletion that precedes the records by the time they are returned.
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>>;
 
     /// Reads as many records as is efficient for a scan. The page is empty only at the end of the collection.
@@ -267,6 +277,9 @@ pub trait Backend: Send + Sync {
     }
 
     /// Purges through `upto`, or through the slowest cursor if it is `None`. Returns the purge point.
+    ///
+    /// Here and in retention, a cursor of [`StreamId::ALL`] that the collection lacks counts as one at its purge
+    /// point.
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>>;
 
     /// Applies a valid retention policy once, without passing a cursor. Returns the number of records purged.

@@ -34,8 +34,8 @@ pub(super) fn submit(
         let condition = (attempts <= CONDITIONAL_ATTEMPTS).then_some(Condition::NextOffset(end));
         let options = AppendOptions { condition, fail_if_full: true, ..AppendOptions::default() };
         let result = match backend.info().conditions {
-            ConditionSupport::OffsetOnSubmit => backend.submit(id, batch, &options),
-            _ => backend.append(id, batch, &options).map(ready),
+            ConditionSupport::OffsetOnSubmit => backend.submit(&id.into(), batch, &options),
+            _ => backend.append(&id.into(), batch, &options).map(ready),
         };
         match result {
             // The competing batch may be the original attempt, so compare again.

@@ -5,12 +5,14 @@ use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use super::Feed;
+use super::options::{Start, StopHook};
 use super::reader::Records;
 use super::scheduler::{Suspend, Termination, Yield};
 use super::state::HubState;
-use super::subscription::{ConsumeError, Linger, PermanentError, Subscription, Task};
+use super::subscription::{ConsumeError, Linger, Permanent, Subscription, SubscriptionId, Task};
 use crate::error::{Error, ErrorKind};
-use crate::ids::SeqId;
+use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
 use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::sync::atomic::Ordering;
@@ -36,8 +38,10 @@ enum Outcome {
     Failed(String),
     /// A read failed. It is retried with the same backoff, but without a limit.
     Unreadable(String),
-    /// User code returned a [`PermanentError`].
+    /// User code returned a [`PermanentError`](crate::PermanentError), or the callback has run out of attempts.
     Rejected(String),
+    /// User code asked to stop, for a reason that has nothing to do with the records.
+    Abandoned(String),
     /// The backend is unreachable. This is retried indefinitely and does not count as a failed attempt.
     Unreachable(String),
     Terminated(Termination),
@@ -89,13 +93,16 @@ fn deliver_batches(
         }
         // Clear the flag before reading, so that a concurrent commit triggers another read.
         subscription.notified.swap(false, Ordering::AcqRel);
-        if let Some(linger) = task.linger.filter(|linger| !linger.is_over(state.feed.as_ref(), subscription))
-        {
+        let feed = state.feed.as_ref();
+        if let Some(linger) = task.linger.filter(|linger| !linger.is_over(feed, subscription)) {
             return Outcome::Lingering(linger.deadline);
         }
         let has_lingered = task.linger.take().is_some();
-        let result = task.reader.read_batch(state.feed.as_ref(), task.limits, task.retry_end, records);
+        let result = task.reader.read_batch(feed, task.limits, task.retry_end, records);
         subscription.rewind_to(task.reader.position());
+        let result = subscription.incarnation.check_read(feed, result);
+        let result =
+            result.and_then(|end| check_first_cursor(feed, subscription, task, records).map(|()| end));
         let batch_end = match result {
             Ok(seq_id) => seq_id,
             Err(error) => return handle_read_error(subscription, task, error),
@@ -155,6 +162,23 @@ fn deliver_batches(
     }
 }
 
+/// Fails if the cursor of a stream that had no records is gone. Deleting such a stream leaves no other trace.
+fn check_first_cursor(
+    feed: &dyn Feed,
+    subscription: &Subscription,
+    task: &mut Task,
+    records: &[Record],
+) -> Result<(), Error> {
+    if task.awaits_first_record
+        && let Start::Cursor(name) = &subscription.options.start
+        && feed.cursor_state(subscription.stream, name)?.cursor.is_none()
+    {
+        return Err(subscription.incarnation.explain(feed, Error::cursor_reset(subscription.stream, name)));
+    }
+    task.awaits_first_record &= records.is_empty();
+    Ok(())
+}
+
 /// Decides whether a newly read batch should wait for more records.
 fn start_linger(
     state: &HubState,
@@ -178,7 +202,11 @@ fn invoke_callback<'a>(
     task: &mut Task,
     records: &'a [Record],
 ) -> Result<(usize, &'a Record), Outcome> {
-    let result = call_user_code("the callback", || (task.consume)(records));
+    let is_last_attempt = subscription.options.retry.is_exhausted(task.attempts.saturating_add(1));
+    let result = match call_user_code("the callback", || (task.consume)(records)) {
+        Err(Outcome::Failed(message)) if is_last_attempt => Err(Outcome::Rejected(message)),
+        result => result,
+    };
     let count = match (result, &task.dead_letter, records) {
         (Err(Outcome::Rejected(message)), Some(hook), [record]) => {
             call_user_code("the dead-letter hook", || hook.0(record, &message))?;
@@ -199,8 +227,16 @@ fn invoke_callback<'a>(
 
 fn call_user_code<T>(origin: &str, call: impl FnOnce() -> Result<T, ConsumeError>) -> Result<T, Outcome> {
     let classify = |error: ConsumeError| {
-        let message = error.to_string();
-        if error.is::<PermanentError>() { Outcome::Rejected(message) } else { Outcome::Failed(message) }
+        let mut message = error.to_string();
+        let Some(Permanent { cause, always_stops }) = Permanent::find(&error) else {
+            return Outcome::Failed(message);
+        };
+        // A wrapper may display only its own context.
+        let cause = cause.to_string();
+        if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+        if *always_stops { Outcome::Abandoned(message) } else { Outcome::Rejected(message) }
     };
     // Formatting and dropping the error also run user code, so they happen inside `catch_unwind`.
     catch_unwind(AssertUnwindSafe(|| call().map_err(classify)))
@@ -219,6 +255,7 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
     task.reader.rewind();
     match error.named(&subscription.name) {
         Error::Closed => Outcome::Terminated(Termination::Closed),
+        Error::Deleted { .. } => stop_deleted(subscription, task),
         error if error.is_unavailable() => Outcome::Unreachable(error.to_string()),
         // An operator may fix the file, and the cancellation belongs to the caller of an inline delivery.
         error @ (Error::Io { .. } | Error::Cancelled) => Outcome::Unreadable(error.to_string()),
@@ -231,6 +268,12 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
     }
 }
 
+fn stop_deleted(subscription: &Subscription, task: &mut Task) -> Outcome {
+    task.is_deleted = true;
+    subscription.record_reason(Error::Deleted { stream: subscription.name.clone() }.to_string());
+    Outcome::Terminated(Termination::Stopped)
+}
+
 /// Stores the consumed position in the subscription's cursor, if an update is pending.
 fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
     let (Some(seq_id), Some(name)) = (task.pending_cursor, subscription.cursor()) else { return Ok(()) };
@@ -238,10 +281,12 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
     let stream = subscription.stream;
     let describe =
         |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
-    match feed.store_position(stream, name, seq_id, task.generation, task.purges.is_some()) {
+    let result = feed.store_position(stream, name, seq_id, task.generation, task.purges.is_some());
+    match result.map_err(|error| subscription.incarnation.explain(feed.as_ref(), error)) {
         // Someone else may have advanced the cursor further.
         Ok(()) | Err(Error::CursorDirection { .. }) => {}
         Err(Error::Closed) => return Err(Outcome::Terminated(Termination::Closed)),
+        Err(Error::Deleted { .. }) => return Err(stop_deleted(subscription, task)),
         // The update may have been applied, but it is idempotent and so safe to retry.
         Err(error) if error.is_unavailable() => {
             return Err(Outcome::Unreachable(describe(error)));
@@ -282,7 +327,7 @@ fn finish(
         Outcome::Preempted => Ok(Yield::Queued),
         Outcome::Lingering(deadline) | Outcome::AwaitingPurge(deadline) => Ok(Yield::Linger(deadline)),
         Outcome::Terminated(reason) => Err(reason),
-        Outcome::Rejected(message) => {
+        Outcome::Rejected(message) | Outcome::Abandoned(message) => {
             subscription.record_failed_attempt(message);
             Err(Termination::Stopped)
         }
@@ -322,15 +367,13 @@ fn finish(
     None
 }
 
-/// Reports that an error has stopped the subscription.
-pub(super) fn report_stop(subscription: &Subscription, task: &Task) {
-    let Subscription { id, name, .. } = subscription;
-    let error = subscription.last_error().unwrap_or_default();
+/// Reports that an error has stopped a subscription.
+pub(super) fn report_stop(id: &SubscriptionId, name: &StreamName, error: &str, hook: Option<&StopHook>) {
     telemetry::subscription_stops(1);
     event!(ERROR, "a subscription has stopped", subscription = id, stream = name, error = error);
-    if let Some(hook) = &task.on_stop {
+    if let Some(hook) = hook {
         // The status must keep the error that caused the stop.
-        let _ = call_user_code("the stop hook", || hook.0(id, &error));
+        let _ = call_user_code("the stop hook", || hook.0(id, name, error));
     }
 }
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::options::SubscribeOptions;
+use super::scheduler::Termination;
 use super::state::SharedHub;
-use super::subscription::{self, Consume, SubscriptionId, SubscriptionStatus};
+use super::subscription::{self, Consume, SubscriptionId, SubscriptionState, SubscriptionStatus};
 use crate::error::Result;
 use crate::ids::{SeqId, StreamName};
 
@@ -73,12 +74,29 @@ impl Subscription {
         self.is_detached = true;
         self.shared.id.clone()
     }
+
+    /// Returns the state and the last error if the subscription is failing or has terminated. Non-blocking.
+    pub(crate) fn trouble(&self) -> Option<(SubscriptionState, Option<String>)> {
+        self.shared.trouble(self.hub.scheduler().phase(&self.shared))
+    }
+
+    /// Prevents further calls of the callback, without waiting for a running one.
+    pub(crate) fn cancel(&self) {
+        self.hub.remove(&self.shared, Termination::Unsubscribed);
+    }
+
+    /// Has the same effect as dropping the handle.
+    pub(crate) fn stop(&self) {
+        if self.hub.feed.check_process().is_ok() {
+            self.hub.stop(&self.shared);
+        }
+    }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        if !self.is_detached && self.hub.feed.check_process().is_ok() {
-            self.hub.stop(&self.shared);
+        if !self.is_detached {
+            self.stop();
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{ConsumeError, SubscriptionId};
 use crate::error::{Error, Result};
-use crate::ids::SeqId;
+use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
 use crate::options::check_range;
 
@@ -88,6 +88,8 @@ pub struct SubscribeOptions {
     pub(super) linger: Duration,
     pub(super) dead_letter: Option<DeadLetterHook>,
     pub(super) on_stop: Option<StopHook>,
+    /// Whether the deletion of the stream is routine, and so is not reported.
+    pub(super) expects_deletion: bool,
 }
 
 impl SubscribeOptions {
@@ -156,11 +158,13 @@ impl SubscribeOptions {
 
     /// Sets a hook that receives rejected records, so that they do not stop the subscription.
     ///
-    /// When the callback returns a [`PermanentError`](crate::PermanentError), the batch is delivered again in
-    /// smaller parts until a single record fails. The hook receives that record and the error message, at
-    /// least once, and delivery continues after it. If the hook fails, it is retried, or stops the
-    /// subscription if it returns a `PermanentError` or runs out of attempts. The callback's other errors
-    /// never reach the hook, so an outage does not divert any records.
+    /// When the callback returns a [`PermanentError`](crate::PermanentError) or reaches
+    /// [`max_attempts`](Self::max_attempts), the batch is delivered again in smaller parts until a single record
+    /// fails. The hook receives that record and the error message, at least once, and delivery continues after it.
+    /// If the hook fails, it is retried, or stops the subscription if it returns a `PermanentError` or no attempt
+    /// is left.
+    ///
+    /// Without `max_attempts`, the callback's other errors never reach the hook, so an outage diverts no records.
     #[must_use]
     pub fn dead_letter(
         mut self,
@@ -175,13 +179,14 @@ impl SubscribeOptions {
     #[must_use]
     pub fn on_stop(
         mut self,
-        hook: impl Fn(&SubscriptionId, &str) -> Result<(), ConsumeError> + Send + Sync + 'static,
+        hook: impl Fn(&SubscriptionId, &StreamName, &str) -> Result<(), ConsumeError> + Send + Sync + 'static,
     ) -> Self {
         self.on_stop = Some(Hook(Arc::new(hook)));
         self
     }
 
-    /// Sets the number of delivery attempts per batch before the subscription stops.
+    /// Sets the number of delivery attempts per batch before the subscription stops or, if it has a
+    /// [`dead_letter`](Self::dead_letter) hook, passes the failing record to that.
     ///
     /// The value must be at least 1. The default, `None`, retries for as long as it takes, so that the
     /// subscription outlasts an outage of whatever the callback writes to. A failed update of the cursor
@@ -255,6 +260,43 @@ impl SubscribeOptions {
         self.delivery
     }
 
+    /// Checks that these options can apply to every stream at once. Returns the name of their cursor, and the
+    /// options for the subscription to each stream.
+    pub(crate) fn for_all_streams(self) -> Result<(String, SubscribeOptions)> {
+        let invalid = |reason: &str| Err(Error::Invalid(format!("subscribe_all {reason}")));
+        self.validate()?;
+        let Start::Cursor(cursor) = self.start.clone() else {
+            return invalid("must start from a cursor, which stores the position in each collection");
+        };
+        if self.end.is_some() {
+            return invalid("cannot have an end, because a SeqId is a position in only one collection");
+        }
+        if self.delivery == Some(Delivery::Inline) {
+            return invalid("cannot deliver inline; call wait_for after an append instead");
+        }
+        Ok((cursor, SubscribeOptions { expects_deletion: true, ..self.delivery(Delivery::Threaded) }))
+    }
+
+    /// Returns whether the subscription purges what it has consumed.
+    pub(crate) fn purges(&self) -> bool {
+        self.purge
+    }
+
+    /// Removes and returns the ID.
+    pub(crate) fn take_id(&mut self) -> Option<SubscriptionId> {
+        self.id.take()
+    }
+
+    /// Returns the delay after `failures` consecutive failures.
+    pub(crate) fn backoff(&self, failures: u32) -> Duration {
+        self.retry.backoff(failures)
+    }
+
+    /// Reports that an error keeps a subscription with these options from starting.
+    pub(crate) fn report_stop(&self, id: &SubscriptionId, stream: &StreamName, error: &str) {
+        super::delivery::report_stop(id, stream, error, self.on_stop.as_ref());
+    }
+
     /// Returns the name of the cursor that the subscription advances, if any.
     pub(super) fn advanced_cursor(&self) -> Option<&str> {
         match &self.start {
@@ -293,16 +335,21 @@ impl From<SeqId> for SubscribeOptions {
     }
 }
 
-pub(super) type DeadLetterHook = Hook<Record>;
-pub(super) type StopHook = Hook<SubscriptionId>;
+pub(super) type DeadLetterHook = Hook<dyn Fn(&Record, &str) -> HookResult + Send + Sync>;
+pub(super) type StopHook = Hook<dyn Fn(&SubscriptionId, &StreamName, &str) -> HookResult + Send + Sync>;
 
-type HookFn<T> = dyn Fn(&T, &str) -> Result<(), ConsumeError> + Send + Sync;
+type HookResult = Result<(), ConsumeError>;
 
 /// User code that receives what has failed, and the error message.
-#[derive(Clone)]
-pub(super) struct Hook<T>(pub(super) Arc<HookFn<T>>);
+pub(super) struct Hook<F: ?Sized>(pub(super) Arc<F>);
 
-impl<T> fmt::Debug for Hook<T> {
+impl<F: ?Sized> Clone for Hook<F> {
+    fn clone(&self) -> Self {
+        Hook(Arc::clone(&self.0))
+    }
+}
+
+impl<F: ?Sized> fmt::Debug for Hook<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Hook")
     }

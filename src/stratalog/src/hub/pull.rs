@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use super::lock_order;
-use super::options::{BatchLimits, PullOptions};
+use super::options::{BatchLimits, PullOptions, Start};
 use super::reader::{BatchReader, Records};
 use super::state::SharedHub;
+use super::{Incarnation, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
@@ -44,6 +44,8 @@ pub struct Pull {
     wait_error: Option<Error>,
     reader: BatchReader,
     waker: Arc<PullWaker>,
+    /// Set if the consumer has a cursor, which a deletion of the stream removes.
+    incarnation: Option<Incarnation>,
     _lease: Option<Lease>,
 }
 
@@ -52,6 +54,9 @@ impl Pull {
         options.limits.validate()?;
         let PullOptions { end, allow_unsynced, .. } = *options;
         let stream = name.id();
+        let has_cursor = matches!(options.start, Start::Cursor(_));
+        state.check_open()?;
+        let incarnation = has_cursor.then(|| Incarnation::current(state.feed.as_ref(), stream));
         let (start, lease) = state
             .prepare_start(stream, &options.start, end, allow_unsynced)
             .map_err(|error| error.named(name))?;
@@ -65,6 +70,7 @@ impl Pull {
             wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),
             waker: Arc::new(PullWaker::new(state.next_key())),
+            incarnation,
             _lease: lease,
             state,
         };
@@ -82,6 +88,8 @@ impl Pull {
     /// Returns [`Error::Closed`] if the log is closed. A read error, such as
     /// corruption, is reported after the records that precede it. On a local log, the next call continues past
     /// it. If the records cannot be synced, the log is poisoned and every further call fails.
+    ///
+    /// A consumer that started from a cursor fails with [`Error::Deleted`] once its stream has been deleted.
     pub fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {
         self.wait_error.take().map_or(Ok(()), Err)?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -138,6 +146,17 @@ impl Pull {
         self.finished
     }
 
+    /// Fails with [`Error::Deleted`] if the consumer started from a cursor and its stream has since been deleted.
+    #[doc(hidden)]
+    pub fn check_not_deleted(&self) -> Result<()> {
+        self.state.check_open()?;
+        let feed = self.state.feed.as_ref();
+        feed.fetch_newest(self.stream.id())?;
+        self.incarnation
+            .map_or(Ok(()), |incarnation| incarnation.check(feed))
+            .map_err(|error| error.named(&self.stream))
+    }
+
     /// Like `next_batch` with a zero timeout, but returns `None` unless other consumers have done the reading.
     #[cfg(feature = "async")]
     pub(super) fn next_shared_batch(&mut self) -> Option<Vec<Record>> {
@@ -149,7 +168,8 @@ impl Pull {
         self.waker.reset();
         let mut records = Records::default();
         self.reader.read_shared(feed, self.limits, false, &mut records)?;
-        if self.reader.needs_sync(feed, &records) {
+        let is_deleted = self.incarnation.is_some_and(|incarnation| incarnation.check(feed).is_err());
+        if is_deleted || self.reader.needs_sync(feed, &records) {
             return None;
         }
         self.is_caught_up = records.is_empty();
@@ -166,10 +186,17 @@ impl Pull {
         self.state.check_open()?;
         let feed = self.state.feed.as_ref();
         let mut records = Records::default();
-        self.reader.read_batch(feed, self.limits, None, &mut records)?;
+        let mut read = |records: &mut Records| {
+            let result = self.reader.read_batch(feed, self.limits, None, records).map(drop);
+            match self.incarnation {
+                Some(incarnation) => incarnation.check_read(feed, result),
+                None => result,
+            }
+        };
+        read(&mut records)?;
         if records.is_empty() && feed.is_read_only() {
             feed.refresh()?;
-            self.reader.read_batch(feed, self.limits, None, &mut records)?;
+            read(&mut records)?;
         }
         let records = records.into_vec();
         if let Some(last) = records.last() {

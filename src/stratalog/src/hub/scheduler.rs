@@ -163,18 +163,16 @@ impl Scheduler {
             state.remove_terminated(key);
         }
         // If two subscriptions shared a cursor, the faster one could purge records that the slower one needs.
-        if let Some(cursor) = cursor_key(subscription)
-            && let Some(owner) = state.cursor_owners.get(&cursor).and_then(|key| state.slots.get(key))
-        {
-            let (_, cursor) = cursor;
-            let subscription = owner.subscription.id.to_string();
-            return Err(Error::SubscriptionConflict { subscription, cursor: Some(cursor) });
-        }
+        cursor_key(subscription).map_or(Ok(()), |cursor| state.check_cursor_unused(cursor))?;
         if needs_timer {
             self.start_timer(&mut state)?;
         }
         state.insert(subscription);
         Ok(())
+    }
+
+    pub(super) fn check_cursor_unused(&self, cursor: (StreamId, String)) -> Result<()> {
+        self.state.lock().check_cursor_unused(cursor)
     }
 
     pub(super) fn find(&self, id: &SubscriptionId) -> Option<(Arc<Subscription>, Phase)> {
@@ -215,6 +213,20 @@ impl Scheduler {
         self.dispatch(&mut state);
     }
 
+    /// Makes the subscriptions that are waiting to retry, or are about to, do so at once.
+    pub(super) fn end_backoffs<'a>(&self, subscriptions: impl Iterator<Item = &'a Arc<Subscription>>) {
+        let mut state = self.state.lock();
+        for key in subscriptions.map(|subscription| subscription.key) {
+            if let Some(Phase::Backoff(deadline)) = state.phase(key) {
+                state.timer.retries.remove(&(deadline, key));
+                state.enqueue(key);
+            } else if let Some(slot) = state.slots.get_mut(&key) {
+                slot.skips_backoff = slot.is_running();
+            }
+        }
+        self.dispatch(&mut state);
+    }
+
     /// Schedules a check for bounded ranges that the latest commit may have completed.
     pub(super) fn log_advanced(&self) {
         // Pairs with the fence in `watch_end`.
@@ -252,6 +264,8 @@ impl Scheduler {
             }
         }
         *subscription.task.lock() = Some(task);
+        let skips_backoff =
+            state.slots.get_mut(&key).is_some_and(|slot| std::mem::take(&mut slot.skips_backoff));
         match next {
             Yield::Idle => state.set_phase(key, Phase::Idle),
             Yield::Queued => {
@@ -264,7 +278,7 @@ impl Scheduler {
                 self.wake_timer(&mut state, deadline);
             }
             Yield::Backoff(delay) => {
-                let deadline = Instant::now() + delay;
+                let deadline = Instant::now() + if skips_backoff { Duration::ZERO } else { delay };
                 state.set_phase(key, Phase::Backoff(deadline));
                 state.timer.retries.insert((deadline, key));
                 self.wake_timer(&mut state, deadline);
@@ -683,6 +697,8 @@ struct Slot {
     in_queue: bool,
     /// The number of appending threads that are about to run this subscription inline.
     inline_appends: usize,
+    /// Set if the stream was deleted while the subscription was running, which it has to notice without delay.
+    skips_backoff: bool,
 }
 
 impl Slot {
@@ -738,8 +754,20 @@ impl State {
             cancel_reason: None,
             in_queue: false,
             inline_appends: 0,
+            skips_backoff: false,
         };
         self.slots.insert(key, slot);
+    }
+
+    fn check_cursor_unused(&self, cursor: (StreamId, String)) -> Result<()> {
+        let Some(owner) = self.cursor_owners.get(&cursor).and_then(|key| self.slots.get(key)) else {
+            return Ok(());
+        };
+        let (_, cursor) = cursor;
+        Err(Error::SubscriptionConflict {
+            subscription: owner.subscription.id.to_string(),
+            cursor: Some(cursor),
+        })
     }
 
     fn phase(&self, key: u64) -> Option<Phase> {

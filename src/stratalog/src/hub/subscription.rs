@@ -1,15 +1,15 @@
 //! A subscription's identity, callback, progress and status.
 
-use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fmt, iter};
 
 use super::options::{BatchLimits, DeadLetterHook, Delivery, StopHook, SubscribeOptions};
 use super::purges::Purges;
 use super::reader::BatchReader;
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
-use super::{Feed, lock_order};
+use super::{Feed, Incarnation, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::Record;
@@ -65,14 +65,47 @@ pub(crate) type Consume = Box<dyn FnMut(&[Record]) -> Result<usize, ConsumeError
 
 /// A callback error that is not retried. It stops the subscription, unless that has a
 /// [dead-letter hook](SubscribeOptions::dead_letter).
+///
+/// It keeps this effect inside another error that reports its sources, such as `anyhow::Error` or `io::Error`.
 #[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-pub struct PermanentError(ConsumeError);
+#[error("{}", .0.cause)]
+pub struct PermanentError(#[source] Permanent);
 
 impl PermanentError {
     /// Marks `error` as permanent.
     pub fn new(error: impl Into<ConsumeError>) -> Self {
-        PermanentError(error.into())
+        PermanentError(Permanent { cause: error.into(), always_stops: false })
+    }
+
+    /// Marks `error` as a request to stop, which no record has caused and no dead-letter hook receives.
+    #[doc(hidden)]
+    pub fn stop(error: impl Into<ConsumeError>) -> Self {
+        PermanentError(Permanent { cause: error.into(), always_stops: true })
+    }
+}
+
+/// The source of every [`PermanentError`]. A wrapper can hide the type of the error inside it, but not its source.
+#[derive(Debug)]
+pub(super) struct Permanent {
+    pub(super) cause: ConsumeError,
+    pub(super) always_stops: bool,
+}
+
+impl Permanent {
+    pub(super) fn find(error: &ConsumeError) -> Option<&Permanent> {
+        iter::successors(error.source(), |error| error.source()).find_map(|error| error.downcast_ref())
+    }
+}
+
+impl fmt::Display for Permanent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the error is permanent")
+    }
+}
+
+impl std::error::Error for Permanent {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.cause.source()
     }
 }
 
@@ -88,7 +121,7 @@ pub enum SubscriptionState {
     Retrying,
     /// The whole range has been delivered.
     Ended,
-    /// The callback failed permanently or too often, or a record is corrupt or missing.
+    /// The callback failed permanently or too often, a record is corrupt or missing, or the stream was deleted.
     Stopped,
     /// The log was closed.
     Closed,
@@ -132,6 +165,7 @@ pub(super) struct Subscription {
     pub(super) stream: StreamId,
     /// The stream, as errors identify it.
     pub(super) name: StreamName,
+    pub(super) incarnation: Incarnation,
     pub(super) options: SubscribeOptions,
     /// Set by each commit to the stream and cleared before each read.
     pub(super) notified: AtomicBool,
@@ -162,6 +196,10 @@ pub(super) struct Task {
     pub(super) pending_cursor: Option<SeqId>,
     /// The generation that the cursor had when the subscription started.
     pub(super) generation: u64,
+    /// Whether the stream had no record when the subscription started, and none has been read since.
+    pub(super) awaits_first_record: bool,
+    /// Whether the deletion of the stream has stopped the subscription.
+    pub(super) is_deleted: bool,
     /// The lease is held if the user, rather than the subscription, advances the cursor.
     lease: Option<Lease>,
     pub(super) dead_letter: Option<DeadLetterHook>,
@@ -194,6 +232,7 @@ impl Linger {
             || awaited.load(Ordering::SeqCst) >= self.first_seq_id.0
             || options.end.is_some_and(|end| feed.committed(*stream) >= end)
             || Instant::now() >= self.deadline
+            || subscription.incarnation.check(feed).is_err()
     }
 }
 
@@ -210,11 +249,27 @@ struct Progress {
     reported_at: Option<Instant>,
 }
 
+impl Progress {
+    /// Returns the state of a subscription that is not delivering normally.
+    fn interruption(&self, phase: Phase) -> Option<SubscriptionState> {
+        match phase {
+            Phase::Terminated(Termination::Ended) => Some(SubscriptionState::Ended),
+            Phase::Terminated(Termination::Stopped) => Some(SubscriptionState::Stopped),
+            Phase::Terminated(Termination::Closed | Termination::Unsubscribed) => {
+                Some(SubscriptionState::Closed)
+            }
+            Phase::Backoff(_) => Some(SubscriptionState::Retrying),
+            _ => (self.consecutive_failures > 0).then_some(SubscriptionState::Retrying),
+        }
+    }
+}
+
 impl Subscription {
     pub(super) fn new(
         key: u64,
         id: SubscriptionId,
         name: &StreamName,
+        incarnation: Incarnation,
         start: SeqId,
         options: &SubscribeOptions,
         consume: Consume,
@@ -228,6 +283,8 @@ impl Subscription {
             attempts: 0,
             pending_cursor: None,
             generation: 0,
+            awaits_first_record: false,
+            is_deleted: false,
             lease: None,
             // The hooks are user code, so they must be dropped with the task.
             dead_letter: options.dead_letter.take(),
@@ -241,6 +298,7 @@ impl Subscription {
             id,
             stream: name.id(),
             name: name.clone(),
+            incarnation,
             options,
             notified: AtomicBool::new(false),
             cancelled: AtomicBool::new(false),
@@ -284,8 +342,9 @@ impl Subscription {
     }
 
     /// Sets the initial position. Must be called by the subscribing thread before the first read.
-    pub(super) fn set_start(&self, start: SeqId, lease: Option<Lease>) {
+    pub(super) fn set_start(&self, start: SeqId, lease: Option<Lease>, is_empty: bool) {
         if let Some(task) = self.task.lock().as_mut() {
+            task.awaits_first_record = is_empty;
             task.generation = lease.as_deref().copied().unwrap_or_default();
             task.lease = lease.filter(|_| self.cursor().is_none());
             task.reader = BatchReader::new(self.stream, start, self.options.end, self.options.allow_unsynced);
@@ -348,6 +407,11 @@ impl Subscription {
         self.first_unstored.store(u64::MAX, Ordering::SeqCst);
     }
 
+    /// Records why the subscription is about to stop, which is not a failure.
+    pub(super) fn record_reason(&self, message: String) {
+        self.progress.lock().last_error = Some(message);
+    }
+
     /// Records and reports an error that does not lengthen the backoff.
     pub(super) fn record_error(&self, message: String) {
         self.record_failure(message, 0);
@@ -394,10 +458,17 @@ impl Subscription {
             return Ok(());
         }
         Err(Error::SubscriptionFailing {
-            subscription: self.id.to_string(),
+            subscription: self.id.as_str().into(),
+            stream: self.name.clone(),
             attempts: progress.consecutive_failures,
             last_error: progress.last_error.clone().unwrap_or_default(),
         })
+    }
+
+    /// Returns the state and the last error if the subscription is failing or has terminated. Non-blocking.
+    pub(super) fn trouble(&self, phase: Phase) -> Option<(SubscriptionState, Option<String>)> {
+        let progress = self.progress.lock();
+        Some((progress.interruption(phase)?, progress.last_error.clone()))
     }
 
     pub(super) fn status(
@@ -414,15 +485,11 @@ impl Subscription {
         let (log_offset, lag_records) = self.lag(feed, progress.log_offset, seq_id);
         // The position also passes the records of other streams, which this subscription does not sync.
         let seq_id = if self.options.allow_unsynced { seq_id } else { seq_id.min(feed.durable()) };
-        let state = match phase {
-            Phase::Terminated(Termination::Ended) => SubscriptionState::Ended,
-            Phase::Terminated(Termination::Stopped) => SubscriptionState::Stopped,
-            Phase::Terminated(Termination::Closed | Termination::Unsubscribed) => SubscriptionState::Closed,
-            Phase::Backoff(_) => SubscriptionState::Retrying,
-            _ if progress.consecutive_failures > 0 => SubscriptionState::Retrying,
+        let state = match progress.interruption(phase) {
+            Some(state) => state,
             // A full batch clears `tailing` until the next read, even if no records remain.
-            _ if progress.tailing || lag_records == 0 => SubscriptionState::Tailing,
-            _ => SubscriptionState::Backfilling,
+            None if progress.tailing || lag_records == 0 => SubscriptionState::Tailing,
+            None => SubscriptionState::Backfilling,
         };
         SubscriptionStatus {
             id: self.id.clone(),

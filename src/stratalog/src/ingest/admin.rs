@@ -6,7 +6,9 @@ use std::sync::Weak;
 use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result};
 use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate, Peek};
 use crate::log::metadata::cursors::check_cursor_name;
-use crate::{Backlog, CommitObserver, Error as LogError, LogOffset, ProducerId, SeqId, StreamId, StreamName};
+use crate::{
+    Backlog, CommitObserver, Cursor, Error as LogError, LogOffset, ProducerId, SeqId, StreamId, StreamName,
+};
 
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
 /// purge points and cursors in one frame.
@@ -48,7 +50,7 @@ impl Admin<'_> {
         &self,
         call: Box<dyn FnOnce() -> T + Send>,
     ) -> Result<impl Future<Output = T> + Send + use<T>> {
-        Ok(self.0.0.async_appends.run(call)?)
+        Ok(self.0.0.async_appends.run(call, 0)?)
     }
 
     /// Notifies `observer` of commits until it is dropped.
@@ -119,6 +121,13 @@ impl Admin<'_> {
         self.0.backend()?.list_collections(after, limit)
     }
 
+    /// Returns a collection with its stored name, unless it has never held a record or is deleted.
+    pub fn find_collection(&self, id: StreamId) -> Result<Option<StreamName>> {
+        let before = u128::from_be_bytes(*id.as_bytes()).checked_sub(1).map(StreamId::from_u128);
+        let info = self.list_collections(before, 1)?.pop().filter(|info| info.id == id);
+        Ok(info.map(|info| info.name.map_or(id.into(), StreamName::verbatim)))
+    }
+
     /// Returns the state of a collection and one of its cursors in one round trip. A failover may undo it.
     pub fn peek(&self, collection: StreamId, cursor: &str) -> Result<Peek> {
         self.0.backend()?.peek(collection, cursor)
@@ -154,6 +163,30 @@ impl Admin<'_> {
     /// The log service does not support this method.
     pub fn clock_micros(&self) -> Result<u64> {
         self.0.backend()?.clock_micros()
+    }
+
+    /// Returns the cursors that hold back a collection's purges: its own, and at its purge point each
+    /// [log-wide](StreamId::ALL) one that it lacks.
+    pub fn holding_cursors(&self, collection: StreamId) -> Result<Vec<Cursor>> {
+        let backend = self.0.backend()?;
+        let mut cursors = backend.cursors(collection)?;
+        let mut missing = backend.cursors(StreamId::ALL)?;
+        missing.retain(|log_wide| cursors.iter().all(|own| own.name != log_wide.name));
+        if !missing.is_empty() {
+            let purged = backend.collection(collection)?.purged;
+            let (seq_id, offset) = purged.map(|point| (point.seq_id, point.log_offset)).unwrap_or_default();
+            cursors.extend(
+                missing.into_iter().map(|cursor| Cursor::new(collection, cursor.name, seq_id, offset)),
+            );
+        }
+        Ok(cursors)
+    }
+
+    /// Returns the last log offset that a deletion has removed from a collection, as of the last read through this
+    /// handle or later. This does not block.
+    #[must_use]
+    pub fn last_deleted(&self, collection: StreamId) -> LogOffset {
+        self.0.feed().last_deleted(collection)
     }
 
     /// Returns a cursor and its generation, for [`update_cursor`](Self::update_cursor).

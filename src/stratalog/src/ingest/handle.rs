@@ -1,7 +1,7 @@
 //! [`Ingest`], which implements the ingest API once for every backend.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,25 +9,20 @@ use std::{fmt, slice};
 
 use super::{
     Admin, Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus, LogRecord,
-    OperationRecord, Operations, PendingSubmit, Producer, Result,
+    OperationRecord, Operations, PendingSubmit, Producer, Result, Subscriptions,
 };
 use crate::backend::{Backend, CachedFeed, LocalBackend, StatusCache};
 use crate::hub::{Feed, SharedHub};
 use crate::log::SnapshotReport;
-use crate::log::metadata::attributes::check_stream_name;
 use crate::log::metadata::claims::Claims;
 use crate::log::stats::CompactReport;
 use crate::options::{DEFAULT_CALLBACK_THREADS, check_callback_threads};
-use crate::sync::Mutex;
 use crate::telemetry::event;
 use crate::{
     Backlog, Batch, CompactOptions, ConsumeError, Delivery, Error as LogError, Log, ProducerId, PurgePoint,
     Resource, Retention, SeqId, StreamId, StreamName, SubscribeOptions, Subscription, SubscriptionId,
     SubscriptionStatus,
 };
-
-/// The maximum number of names that a handle remembers having registered.
-const MAX_CACHED_NAMES: usize = 100_000;
 
 /// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
 ///
@@ -70,8 +65,6 @@ pub(super) struct Inner {
     source: Source,
     /// The default for subscriptions.
     pub(super) delivery: Delivery,
-    /// The remote collections that this handle has named.
-    named: Mutex<HashSet<StreamId>>,
     /// The async appends that need a thread to reach the backend's queue. A local log waits for them when it syncs.
     #[cfg(feature = "async")]
     pub(super) async_appends: Arc<crate::log::in_order::InOrder>,
@@ -138,7 +131,6 @@ impl Ingest {
             backend,
             source,
             delivery,
-            named: Mutex::default(),
         }))
     }
 
@@ -188,6 +180,64 @@ impl Ingest {
         self.collection(collection).subscribe(options, consume)
     }
 
+    /// Calls `consume` with the records of every collection, present and future, for as long as the returned
+    /// [`Subscriptions`] is alive.
+    ///
+    /// `options` must start from a [cursor](crate::Start::Cursor). Each collection gets a [subscription](Self::subscribe)
+    /// with those options, and so has its own order, cursor and retries. `consume` receives the collection, which
+    /// has a name if it was written by name, and runs for several collections at once. A collection that is deleted
+    /// and created again is consumed again. A [fork](Collection::fork) starts where the cursor of its source was.
+    ///
+    /// Once this has returned, the cursor holds back purges in every collection, even in one that is created while
+    /// no consumer is running. **It does so until [`retire_cursor`](Self::retire_cursor) is called.**
+    ///
+    /// # Errors
+    /// Returns [`LogError::Invalid`] if `options` lacks a cursor or has an end or inline delivery, and
+    /// [`LogError::SubscriptionConflict`] if another such call on this handle uses the cursor.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use stratalog::Start;
+    /// use stratalog::ingest::{Ingest, OperationRecord};
+    ///
+    /// let ingest = Ingest::ephemeral()?;
+    /// let indexer = ingest.subscribe_all(Start::cursor("indexer"), |collection, entries| {
+    ///     println!("indexing {} records of {collection}", entries.len());
+    ///     Ok(())
+    /// })?;
+    ///
+    /// let seq_id = ingest.submit_embedding("acme", &OperationRecord::add("invoice-1"))?;
+    /// assert!(indexer.wait_for("acme", seq_id, None)?);
+    /// # Ok::<(), stratalog::ingest::Error>(())
+    /// ```
+    pub fn subscribe_all<F>(&self, options: impl Into<SubscribeOptions>, consume: F) -> Result<Subscriptions>
+    where
+        F: Fn(&StreamName, &[LogRecord]) -> Result<(), ConsumeError> + Send + Sync + 'static,
+    {
+        Subscriptions::new(self.clone(), options.into(), Arc::new(consume))
+    }
+
+    /// Removes the cursor `name` from the log and from every collection, so that it no longer holds back any purge.
+    /// Returns whether it existed.
+    ///
+    /// End its consumers first. Those in other processes stop with [`LogError::CursorReset`]. After an error, call
+    /// this again to remove the rest.
+    ///
+    /// # Errors
+    /// Returns [`LogError::SubscriptionConflict`] if [`subscribe_all`](Self::subscribe_all) on this handle is using
+    /// the cursor.
+    pub fn retire_cursor(&self, name: &str) -> Result<bool> {
+        let backend = self.backend()?;
+        self.0.hub.check_cursor_unused(StreamId::ALL, name)?;
+        // The log-wide cursor goes first, because a consumer creates others for as long as that exists.
+        let mut existed = self.collection(StreamId::ALL).cursor(name).remove()?;
+        for cursor in backend.status()?.cursors.iter().filter(|cursor| cursor.name == name) {
+            existed |= self.collection(cursor.stream).cursor(name).remove()?;
+        }
+        Ok(existed)
+    }
+
     /// Ends a subscription by its ID. See [`Consumer::unsubscribe`].
     pub fn unsubscribe(&self, id: &SubscriptionId) -> Result<()> {
         self.0.backend.check_open()?;
@@ -205,12 +255,12 @@ impl Ingest {
         let name = collection.into();
         let id = name.id();
         self.await_async_appends()?;
-        let result = self.backend()?.delete(id);
-        self.0.named.lock().remove(&id);
-        result.map_err(|error| error.named(&name))?;
+        self.collection(id).check_writable()?;
+        self.backend()?.delete(id).map_err(|error| error.named(&name))?;
         // A local log does this itself.
-        if self.log().is_none() {
+        if let Source::Remote(cache) = &self.0.source {
             self.feed().claims().release(id);
+            cache.notify(id);
             event!(INFO, "deleted a collection", log = self.address(), id = id);
         }
         Ok(())
@@ -378,7 +428,6 @@ impl Ingest {
             }
         })?;
         self.feed().claims().release_all();
-        self.0.named.lock().clear();
         Ok(())
     }
 
@@ -410,11 +459,11 @@ impl Ingest {
         crate::pool::unblock(move || ingest.close())?.await
     }
 
-    /// Returns whether any async append has yet to reach the backend.
+    /// Returns the size of the async appends that have yet to reach the backend, or `None` if there is none.
     #[cfg(feature = "async")]
-    pub(super) fn has_async_appends(&self) -> Result<bool> {
+    pub(super) fn async_append_bytes(&self) -> Result<Option<u64>> {
         self.feed().check_process()?;
-        Ok(!self.0.async_appends.is_idle())
+        Ok(self.0.async_appends.bytes())
     }
 
     /// Blocks until earlier async appends have reached the backend, so that the next write cannot overtake them.
@@ -422,21 +471,6 @@ impl Ingest {
         self.feed().check_process()?;
         #[cfg(feature = "async")]
         self.0.async_appends.wait()?;
-        Ok(())
-    }
-
-    /// Stores the name of a remote collection, unless this handle has already done so.
-    pub(super) fn store_name(&self, id: StreamId, name: &str) -> Result<()> {
-        let backend = self.backend()?;
-        check_stream_name(name)?;
-        if !self.0.named.lock().contains(&id) {
-            backend.name_collection(name)?;
-            let mut named = self.0.named.lock();
-            if named.len() == MAX_CACHED_NAMES {
-                named.clear();
-            }
-            named.insert(id);
-        }
         Ok(())
     }
 

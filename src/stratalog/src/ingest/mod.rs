@@ -36,6 +36,7 @@ mod handle;
 mod json;
 mod operations;
 mod options;
+mod subscriptions;
 mod traits;
 
 pub use crate::log::cancellation::Cancellation;
@@ -55,4 +56,5 @@ pub use handle::Ingest;
 pub use json::{Envelope, JsonError, JsonLine, parse_line, parse_metadata, write_line, write_metadata};
 pub use operations::Operations;
 pub use options::IngestOptions;
+pub use subscriptions::{CollectionProgress, Subscriptions};
 pub use traits::{Consume, Consumer, Producer};

@@ -75,9 +75,9 @@ pub trait Consumer: Send + Sync {
     /// Records arrive in order, at least once, and one batch at a time, with no gap between existing and new
     /// records. A failed callback is retried for as long as it takes. The subscription stops, with the error in
     /// its status, on a [`PermanentError`](crate::PermanentError), after
-    /// [`max_attempts`](SubscribeOptions::max_attempts), or if a record cannot be decoded. It never skips a
-    /// record, except by passing it to a [`dead_letter`](SubscribeOptions::dead_letter) hook. A rejected
-    /// subscription does not create its cursor.
+    /// [`max_attempts`](SubscribeOptions::max_attempts), if a record cannot be decoded, or once the collection is
+    /// [deleted](super::Collection::delete). It never skips a record, except by passing it to a
+    /// [`dead_letter`](SubscribeOptions::dead_letter) hook. A rejected subscription does not create its cursor.
     ///
     /// # Errors
     /// * [`OutOfRange`](crate::Error::OutOfRange) if `start >= end`.

@@ -19,19 +19,27 @@ pub(crate) struct InOrder {
 
 #[derive(Default)]
 struct State {
-    calls: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
+    calls: BTreeMap<u64, Call>,
+    /// The total size of `calls` and of the running call.
+    bytes: u64,
     next_key: u64,
     /// Set while a thread is running calls. All those with a lower key have finished.
     running: Option<u64>,
 }
 
+struct Call {
+    run: Box<dyn FnOnce() + Send>,
+    bytes: u64,
+}
+
 impl InOrder {
     /// Queues `call` and returns a future for its result. Dropping that withdraws a call that has not started.
     ///
-    /// Fails if no thread can be started.
+    /// `bytes` is the size of the batch that the call writes, if any. Fails if no thread can be started.
     pub(crate) fn run<T: Send + 'static>(
         self: &Arc<Self>,
         call: Box<dyn FnOnce() -> T + Send>,
+        bytes: u64,
     ) -> Result<impl Future<Output = T> + Send + use<T>> {
         let slot = Arc::new(Mutex::new((None, None::<Waker>)));
         let sender = Arc::clone(&slot);
@@ -47,7 +55,8 @@ impl InOrder {
             state.running = Some(state.next_key);
         }
         let entry = Entry { queue: Arc::clone(self), key: state.next_key };
-        state.calls.insert(entry.key, Box::new(call));
+        state.calls.insert(entry.key, Call { run: Box::new(call), bytes });
+        state.bytes += bytes;
         state.next_key += 1;
         Ok(poll_fn(move |context| {
             let _entry = &entry;
@@ -60,19 +69,28 @@ impl InOrder {
     }
 
     fn run_all(&self) {
+        let mut finished_bytes = 0;
         loop {
             let mut state = self.state.lock();
+            state.bytes -= finished_bytes;
             let next = state.calls.pop_first();
             state.running = next.as_ref().map(|(key, _)| *key);
             drop(state);
             self.call_finished.notify_all();
             let Some((_, call)) = next else { return };
-            call();
+            (call.run)();
+            finished_bytes = call.bytes;
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
         self.state.lock().running.is_none()
+    }
+
+    /// Returns the total size of the unfinished calls, or `None` if there is none.
+    pub(crate) fn bytes(&self) -> Option<u64> {
+        let state = self.state.lock();
+        state.running.map(|_| state.bytes)
     }
 
     /// Blocks until the calls queued so far have finished. Fails instead of blocking a waker.
@@ -95,7 +113,10 @@ struct Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let call = self.queue.state.lock().calls.remove(&self.key);
+        let mut state = self.queue.state.lock();
+        let call = state.calls.remove(&self.key);
+        state.bytes -= call.as_ref().map_or(0, |call| call.bytes);
+        drop(state);
         drop(call);
     }
 }

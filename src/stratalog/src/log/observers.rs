@@ -17,6 +17,11 @@ pub trait CommitObserver: Send + Sync {
     /// Called when records have been committed to `stream`.
     fn committed(&self, stream: StreamId);
 
+    /// Called when `stream` has been deleted. By default, this counts as a commit.
+    fn deleted(&self, stream: StreamId) {
+        self.committed(stream);
+    }
+
     /// Called once per group commit, even if it added no records to any stream.
     fn log_advanced(&self);
 
@@ -66,6 +71,11 @@ impl Observers {
         } else {
             notify(&list, streams);
         }
+    }
+
+    pub(crate) fn deleted(&self, stream: StreamId) {
+        let list = Arc::clone(&self.list.read());
+        deferred::call_unlocked(move || for_each(&list, |observer| observer.deleted(stream)));
     }
 
     pub(crate) fn watched_streams(&self) -> Vec<StreamId> {

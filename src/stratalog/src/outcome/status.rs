@@ -20,6 +20,8 @@ pub struct CollectionStatus {
     ///
     /// The flag is cleared once those records are purged.
     pub is_fork: bool,
+    /// The last log offset that a deletion has removed, or 0 if there is none.
+    pub last_deleted: LogOffset,
 }
 
 impl CollectionStatus {
@@ -27,7 +29,14 @@ impl CollectionStatus {
     #[must_use]
     pub fn new(committed: SeqId) -> Self {
         let log_offsets = LogOffset(1)..LogOffset(1);
-        CollectionStatus { committed, newest_seq_id: SeqId(0), log_offsets, purged: None, is_fork: false }
+        CollectionStatus {
+            committed,
+            newest_seq_id: SeqId(0),
+            log_offsets,
+            purged: None,
+            is_fork: false,
+            last_deleted: LogOffset(0),
+        }
     }
 
     /// Creates the status of an unpurged collection from the position of its newest record.
@@ -44,6 +53,7 @@ impl CollectionStatus {
             || self.newest_seq_id < other.newest_seq_id
             || self.log_offsets.start < other.log_offsets.start
             || self.log_offsets.end < other.log_offsets.end
+            || self.last_deleted < other.last_deleted
     }
 }
 
@@ -75,7 +85,7 @@ pub struct IngestStatus {
     pub newest_seq_id: SeqId,
     /// The active subscriptions, and the last 16,384 that have terminated without being unsubscribed.
     pub subscriptions: Vec<SubscriptionStatus>,
-    /// The cursors of all collections.
+    /// The cursors of all collections, and the log-wide ones, whose stream is [`StreamId::ALL`].
     pub cursors: Vec<Cursor>,
     /// The log's unique ID, or an empty string if it has none.
     pub log_id: String,

@@ -8,7 +8,8 @@ use crate::record::OperationRecord;
 
 /// An operation record and its position in the log.
 ///
-/// This is a zero-copy view. Holding it keeps the underlying segment mapped.
+/// This is a zero-copy view. Holding it keeps the underlying segment mapped and on the disk, even after a purge.
+/// [`to_record`](Self::to_record) returns a copy to keep.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogRecord {

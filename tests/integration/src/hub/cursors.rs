@@ -127,14 +127,10 @@ fn purging_unconsumed_records_stops_subscription() {
 fn purging_consumed_records_does_not_affect_subscription() {
     let log = memory_log();
     let (subscription, rx) = subscribe_channel(&log, stream(1), SubscribeOptions::new());
-    for round in 0..3 {
+    for _ in 0..3 {
         let last = log.stream(stream(1)).append(batch(0, 3, 20)).unwrap().last_seq_id().unwrap();
         assert_eq!(recv_seq_ids(&rx, 3).last(), Some(&last.0));
-        if round == 1 {
-            log.stream(stream(1)).delete().unwrap();
-        } else {
-            log.stream(stream(1)).purge(last).unwrap();
-        }
+        log.stream(stream(1)).purge(last).unwrap();
     }
     assert_eq!(subscription.status().failures, 0);
 }

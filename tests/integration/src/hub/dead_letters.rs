@@ -34,17 +34,50 @@ fn hook_receives_only_rejected_records_in_order() {
 }
 
 #[test]
-fn record_is_not_skipped_after_temporary_error_or_failed_hook() {
+fn record_is_not_skipped_after_failed_hook() {
     type Behavior = fn() -> Result<(), ConsumeError>;
     let temporary: Behavior = || Err("down".into());
     let permanent: Behavior = || Err(PermanentError::new("bad").into());
-    let succeed: Behavior = || Ok(());
-    for (callback, hook) in [(temporary, succeed), (permanent, temporary), (permanent, permanent)] {
+    for (callback, hook) in [(temporary, temporary), (permanent, temporary), (permanent, permanent)] {
         let log = memory_log();
         fill(&log, stream(1), 2);
         let options = from_start().max_attempts(2).dead_letter(move |_, _| hook());
         let subscription = log.stream(stream(1)).subscribe(options, move |_| callback()).unwrap();
         wait_for_state(&subscription, SubscriptionState::Stopped);
         assert_eq!(subscription.status().seq_id, SeqId(0));
+    }
+}
+
+#[test]
+fn temporary_error_diverts_nothing_without_max_attempts() {
+    let log = memory_log();
+    fill(&log, stream(1), 2);
+    let delay = std::time::Duration::from_millis(1);
+    let options = from_start().initial_backoff(delay).max_backoff(delay).dead_letter(|_, _| Ok(()));
+    let subscription = log.stream(stream(1)).subscribe(options, |_| Err("down".into())).unwrap();
+    testkit::wait_until("it has kept failing", || subscription.status().failures > 20);
+    assert_eq!(subscription.status().seq_id, SeqId(0));
+}
+
+#[test]
+fn error_stays_permanent_inside_another() {
+    type Wrapper = fn(PermanentError) -> ConsumeError;
+    let wrappers: [(Wrapper, &str); 3] = [
+        (|error| anyhow::Error::from(error).into(), "bad"),
+        (|error| anyhow::Error::from(error).context("cannot index").into(), "cannot index: bad"),
+        (|error| std::io::Error::other(error).into(), "bad"),
+    ];
+    for (wrap, expected) in wrappers {
+        let log = memory_log();
+        fill(&log, stream(1), 1);
+        let reject = move |_: &[stratalog::Record]| Err(wrap(PermanentError::new("bad")));
+        let stopping = log.stream(stream(1)).subscribe(from_start(), reject).unwrap();
+        wait_for_state(&stopping, SubscriptionState::Stopped);
+        assert_eq!(stopping.status().failures, 1);
+
+        let (tx, rx) = mpsc::channel();
+        let options = from_start().dead_letter(move |_, message| Ok(tx.send(message.to_owned())?));
+        let _diverting = log.stream(stream(1)).subscribe(options, reject).unwrap();
+        assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), expected);
     }
 }

@@ -324,3 +324,17 @@ fn memory_storages_with_system_clock_are_seeded_differently() {
     assert!(others.iter().all(|other| other.random() != storage.random()));
     assert!(others.iter().all(|other| (other.unix_micros() - now_micros()).abs() < 3_600_000_000));
 }
+
+#[test]
+fn submit_behind_async_append_reports_the_queue() {
+    let ingest = IngestOptions::new().log(testkit::small_options().queue_bytes(1 << 20)).ephemeral().unwrap();
+    let collection = ingest.collection(COLLECTION);
+    let (release, released) = mpsc::channel::<()>();
+    let _blocker = ingest.admin().in_order(Box::new(move || released.recv())).unwrap();
+    let waiting = collection.append_async(&records(10));
+    let result = collection.submit((&records(1), &testkit::fail_if_full())).map(drop);
+    let Err(Error::Log(LogError::QueueFull { queued_bytes, limit })) = result else { panic!("{result:?}") };
+    assert!((1_280..2_560).contains(&queued_bytes) && limit == 1 << 20, "{queued_bytes} of {limit}");
+    drop(release);
+    pollster::block_on(waiting).unwrap();
+}

@@ -1,5 +1,6 @@
 //! Tests of the ingest API on a local log.
 
+mod all_collections;
 mod conformance;
 mod crash;
 mod faulty_backends;

@@ -25,7 +25,8 @@ fn subscription_counts_every_failure_but_logs_few() {
         assert!(metrics.contains("stratalog_subscription_failures_total 20\n"), "{metrics}");
         assert!(metrics.contains("stratalog_subscription_stops_total 1\n"), "{metrics}");
         let events = std::fs::read_to_string(output.path()).unwrap();
-        let reports = events.lines().filter(|line| line.contains("no database"));
+        let reports =
+            events.lines().filter(|line| line.contains("no database") && line.contains("\"notes\""));
         let levels: Vec<_> = reports.filter_map(|line| line.split_whitespace().nth(1)).collect();
         assert_eq!(levels, ["WARN", "ERROR"], "{events}");
     });

@@ -131,7 +131,8 @@ pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestR
         let subscription =
             orders.subscribe(options, move |_| deleter.delete().map_err(Into::into).and(fail()))?;
         ingest.wait_until_stopped(subscription.id())?;
-        check(subscription.status().last_error.map(|message| LogError::Invalid(message).into()), purged);
+        let reason = subscription.status().last_error.map(|message| LogError::Invalid(message).into());
+        check(reason, "stream @ was deleted");
         check(pull.next_batch(Some(crate::TIMEOUT)).err().map(Error::from), purged);
         check(orders.pull(start()).err(), purged);
         check(orders.subscribe(start(), |_| Ok(())).err(), purged);

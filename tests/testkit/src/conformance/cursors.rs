@@ -349,7 +349,8 @@ pub(super) fn subscription_does_not_overwrite_a_reset(ingest: &Client) -> TestRe
         ingest.wait_until_stopped(&subscriber.id)?;
         rx.recv()??;
         let error = ingest.subscription(&subscriber.id)?.and_then(|status| status.last_error);
-        assert!(error.as_ref().is_some_and(|error| error.contains("rolled back or removed")), "{error:?}");
+        let reason = if ingest.collections()?.is_empty() { "was deleted" } else { "rolled back or removed" };
+        assert!(error.as_ref().is_some_and(|error| error.contains(reason)), "{error:?}");
         assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected.map(|offset| at[offset]));
         ingest.unsubscribe(&subscriber.id)?;
     }

@@ -285,3 +285,23 @@ pub(super) fn panicking_callback_is_retried(ingest: &Client) -> TestResult {
     assert!(error.contains("injected panic"), "{error:?}");
     Ok(())
 }
+
+pub(super) fn failing_record_is_diverted_after_max_attempts(ingest: &Client) -> TestResult {
+    let at = ingest.fill(1, 7)?;
+    let (consumed, outcomes) = std::sync::mpsc::channel();
+    let diverted = consumed.clone();
+    let options = fast_retries()
+        .start(SeqId(0))
+        .max_attempts(3)
+        .dead_letter(move |record, error| Ok(diverted.send((record.log_offset.0, Some(error.to_owned())))?));
+    let subscriber = ingest.subscriber_with(1, options, move |records| {
+        if records.iter().any(|record| record.log_offset.0 == 5) {
+            return fail();
+        }
+        Ok(records.iter().try_for_each(|record| consumed.send((record.log_offset.0, None)))?)
+    })?;
+    assert!(ingest.wait_for(&subscriber.id, at[7], ingest.timeout)?);
+    let expected = (1..=7).map(|offset| (offset, (offset == 5).then(|| "the index is full".to_owned())));
+    assert_eq!(Vec::from_iter(outcomes.try_iter()), Vec::from_iter(expected));
+    Ok(())
+}

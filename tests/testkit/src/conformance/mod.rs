@@ -35,11 +35,13 @@ macro_rules! assert_err {
 }
 
 mod admin;
+mod all_collections;
 mod attributes;
 mod batches;
 mod callbacks;
 mod conditions;
 mod cursors;
+mod deletions;
 mod delivery;
 mod lifecycle;
 mod offsets;
@@ -259,6 +261,7 @@ cases! { $
         status_reports_callback_failures
         subscription_outlasts_an_outage
         subscription_stops_after_max_attempts
+        failing_record_is_diverted_after_max_attempts
         panicking_callback_is_retried
     }
     callbacks {
@@ -319,6 +322,29 @@ cases! { $
         deleted_collection_accepts_new_records
         deleted_collection_is_not_listed [restarts]
         purges_survive_restart [restarts]
+    }
+    deletions {
+        deletion_stops_idle_subscription
+        deletion_stops_busy_subscription
+        deletion_stops_waiting_subscription
+        deletion_of_empty_collection_stops_only_cursors
+        deletion_fails_pull_consumer_with_cursor
+    }
+    all_collections {
+        present_and_future_collections_are_delivered
+        consumer_of_all_resumes_after_restart [restarts]
+        log_wide_cursor_holds_back_every_purge
+        log_wide_cursor_protects_recreated_collection
+        retired_cursor_holds_back_nothing
+        records_consumed_by_an_earlier_run_are_purged
+        troubled_collections_delay_no_other
+        recreated_collection_is_consumed_again
+        deletion_ends_the_trouble_of_a_collection
+        fork_is_consumed_from_its_sources_cursor
+        dropping_the_handle_ends_all_delivery
+        reset_ends_the_consumer_of_all
+        unsuitable_options_create_no_log_wide_cursor
+        reserved_stream_is_not_a_collection
     }
     attributes {
         attributes_round_trip [restarts]

@@ -218,7 +218,8 @@ impl Segment<'_> {
         };
         let cursor = match (&pin.cursor, self.cursor_seq_id) {
             (Some(cursor), Some(seq_id)) => format!("cursor {cursor} at SeqId {seq_id}"),
-            _ => "without a cursor".to_owned(),
+            (Some(cursor), None) => format!("log-wide cursor {cursor}"),
+            (None, _) => "without a cursor".to_owned(),
         };
         format!("collection {} ({cursor}){others}", self.names.get(pin.stream))
     }

@@ -10,6 +10,7 @@ use serde_json::json;
 use stratalog::ingest::{CollectionInfo, Ingest, IngestStatus};
 use stratalog::{Cursor, ErrorKind, StreamId};
 
+use super::cursors::LogWideCursor;
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity, table};
@@ -39,6 +40,7 @@ struct Report<'a> {
     args: &'a Args,
     location: String,
     status: IngestStatus,
+    log_wide_cursors: Vec<LogWideCursor>,
     collections: Vec<CollectionInfo>,
     names: Names,
     directory: Option<DirectoryReport<'a>>,
@@ -82,6 +84,7 @@ impl<'a> Report<'a> {
             args,
             readable: if may_have_gaps { count_readable(log, &collections)? } else { BTreeMap::new() },
             location: target.describe(log),
+            log_wide_cursors: LogWideCursor::list(log, &status.cursors)?,
             status,
             names: Names::of(&collections),
             collections,
@@ -142,6 +145,7 @@ impl Serialize for Report<'_> {
         if let Some(version) = &status.service_version {
             object["service_version"] = version.as_str().into();
         }
+        object["log_wide_cursors"] = json!(self.log_wide_cursors);
         object["overrun_cursors"] = json!(self.overrun_cursors());
         object["purge_points"] = purge_points.collect();
         object["copy_of"] =
@@ -181,6 +185,9 @@ impl fmt::Display for Report<'_> {
         };
         row(f, "streams", format!("{}{purged}", count(collections.len() as u64)))?;
         row(f, "cursors", count(status.cursors.len() as u64))?;
+        for cursor in &self.log_wide_cursors {
+            row(f, "log-wide", cursor.to_string())?;
+        }
         let overrun = self.overrun_cursors();
         if let Some(first) = overrun.first() {
             let others = match overrun.len() - 1 {

@@ -74,7 +74,7 @@ pub(super) async fn pull(cluster: &Cluster, request: PullLogsRequest) -> RpcResu
         let request = Arc::clone(&request);
         let attempt = state.blocking(move |state| match read(state, id, &request, size)? {
             Pulled::Records(records) => {
-                Ok(Some(Page::new(records, ResponseFormat::PullLogs, memory, &state.budget)?))
+                Ok(Some(Page::new(records, ResponseFormat::PullLogs, &[], memory, &state.budget)?))
             }
             Pulled::TooLarge(status) if size == largest => Err(status.into()),
             Pulled::TooLarge(_) => Ok(None),

@@ -32,7 +32,7 @@ pub(crate) fn fork(
 ) -> Result<LogOffset> {
     appender.await_waiting()?;
     let _guard = metadata.locks.all();
-    let has_cursors = metadata.read().slowest_cursor(&target).is_some();
+    let has_cursors = metadata.read().has_cursors(&target);
     if source == target || has_cursors || appender.last_assigned_offset(target) > 0 {
         return Err(Error::StreamExists { stream: target.into() });
     }

@@ -39,6 +39,12 @@ pub(crate) fn count(source: &RecordSource, stream: StreamId, name: &str) -> u64 
     last_offset.saturating_sub(source.metadata.consumed_point(stream, name).log_offset)
 }
 
+/// Counts the records after the cursor `name` in all streams, including those that lack it.
+#[cfg(feature = "metrics")]
+pub(crate) fn total(source: &Arc<RecordSource>, name: &str) -> u64 {
+    backlog_candidates(source, name, false).into_iter().map(|stream| count(source, stream, name)).sum()
+}
+
 /// Implements [`Log::backlogs`](crate::Log::backlogs). If `must_exist` is set, streams without the cursor are
 /// left out.
 pub(crate) fn backlogs(

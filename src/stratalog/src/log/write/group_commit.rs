@@ -264,6 +264,12 @@ impl Appender {
         self.lock().target.volume_full
     }
 
+    /// Returns the size of the batches that are waiting to be committed.
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        let state = self.lock();
+        state.queued_bytes + state.waiting.bytes()
+    }
+
     /// Appends a batch and blocks until it is committed.
     pub(crate) fn append(&self, append: &Append<'_>) -> Result<Appended> {
         self.check_arguments(append)?;
@@ -411,14 +417,18 @@ impl Appender {
             return Ok(original);
         }
         state.check_conditions(append, self.options.max_producers)?;
+        // A deletion may have removed the name since the caller found it stored, or may be about to.
+        let name = name.or(stream.name().filter(|_| state.has_deletion_since_last_batch(&stream.id())));
         let stream = stream.id();
         self.request_witness(state);
         let stamp = self.stamp();
         let new_salt = || self.new_salt();
         if let Some(name) = name.filter(|_| !state.names_in_flight.contains_key(&stream)) {
-            let control =
-                self.writer.metadata.read().attributes().plan(stream, NAME_KEY, Some(name.as_bytes()));
-            if let Some(control) = control? {
+            let value = name.as_bytes();
+            let is_deleting = state.last_deletion > self.store.watermarks.committed();
+            let control = self.writer.metadata.read().attributes().plan(stream, NAME_KEY, Some(value));
+            let again = || Control::Attribute { stream, key: NAME_KEY.into(), value: Some(value.into()) };
+            if let Some(control) = control?.or_else(|| is_deleting.then(again)) {
                 let (seq, _) = state.stage_control(control, stamp, new_salt)?;
                 state.names_in_flight.insert(stream, seq);
             }

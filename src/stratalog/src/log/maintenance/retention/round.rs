@@ -243,11 +243,19 @@ impl Round<'_> {
             let stream = purge.stream();
             let upto = purge.point();
             let state = self.metadata.read();
-            let start = state.purge_point(&stream).unwrap_or_default().log_offset;
+            let purged = state.purge_point(&stream).unwrap_or_default();
+            let start = purged.log_offset;
             if upto.log_offset <= start || self.enforcement.blocking_cursor(&state, &stream, upto).is_some() {
                 continue;
             }
             let consumed = state.slowest_cursor(&stream).map_or(upto, |(_, point)| point).log_offset;
+            // A cursor that its consumer creates later would start after these records, and hide their loss.
+            controls.extend(state.missing_cursors(stream).map(|name| Control::Advance {
+                stream,
+                name: name.to_owned(),
+                to: purged,
+                generation: self.metadata.generations.of_missing(stream),
+            }));
             drop(state);
             stats.purged_records += upto.log_offset - start;
             stats.unconsumed_records += upto.log_offset.saturating_sub(consumed.max(start));

@@ -1,0 +1,198 @@
+"""``subscribe_all``, and how consumers start, advance and stop."""
+
+import asyncio
+import io
+import subprocess
+import sys
+import threading
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, errors
+
+from .conftest import TIMEOUT, wait_until
+
+FAST: dict[str, Any] = {"initial_backoff": 0.001, "max_backoff": 0.001}
+
+
+def ids(*names: str) -> list[Any]:
+    return [{"id": name} for name in names]
+
+
+def test_subscribe_all_delivers_every_collection(ingest: Ingest) -> None:
+    seen = defaultdict(list)
+    unnamed = uuid4()
+    ingest.collection("present").append(ids("a"))
+    with ingest.subscribe_all(
+        lambda name, records: seen[name].extend(records.ids), "c", purge=True
+    ) as indexer:
+        ingest.collection("future").append(ids("b"))
+        ingest.collection(unnamed).append(ids("c"))
+        wait_until(lambda: len(seen) == 3)
+        ingest.collection("future").delete()
+        [last] = ingest.collection("future").append(ids("d"))
+        assert indexer.wait_for("future", last, TIMEOUT)
+        wait_until(lambda: indexer.status == [])
+        assert not ingest.collection("future").stats().log_offsets
+    assert seen == {"present": ["a"], "future": ["b", "d"], unnamed: ["c"]}
+    with pytest.raises(errors.InvalidArgumentError, match="ended"):
+        _ = indexer.status
+
+
+def test_cursor_holds_back_purges_until_it_is_retired(ingest: Ingest) -> None:
+    with ingest.subscribe_all(lambda *_: None, "c"), pytest.raises(errors.SubscriptionConflictError):
+        ingest.retire_cursor("c")
+    [last] = ingest.collection("new").append(ids("a"))
+    with pytest.raises(errors.BlockedByCursorError):
+        ingest.collection("new").purge(last)
+    assert ingest.retire_cursor("c")
+    assert ingest.collection("new").purge(last) == last
+
+
+def test_status_and_log_name_each_failing_collection(
+    ingest: Ingest, caplog: pytest.LogCaptureFixture
+) -> None:
+    def index(name: object, _: Records) -> None:
+        if name in ("down", "also down"):
+            raise OSError("no index")
+        if name == "rejected":
+            raise PermanentError("no such tenant")
+
+    with ingest.subscribe_all(index, "c", **FAST) as indexer:
+        last = {
+            name: ingest.collection(name).append(ids("a"))[0]
+            for name in ("down", "also down", "rejected", "up")
+        }
+        assert indexer.wait_for("up", last["up"], TIMEOUT)
+        with pytest.raises(errors.SubscriptionFailingError, match='"down".*no index'):
+            indexer.wait_for("down", last["down"])
+        expected = {"down": "retrying", "also down": "retrying", "rejected": "stopped"}
+        wait_until(lambda: {item.collection: item.state for item in indexer.status} == expected)
+    for name in expected:
+        assert caplog.text.count(f'failed for collection "{name}"') == 1
+    assert 'to collection "rejected" has stopped: PermanentError: no such tenant' in caplog.text
+
+
+@pytest.mark.parametrize("options", [{"start": None}, {"start": 0}, {"start": "c", "inline": True}])
+def test_subscribe_all_rejects_unsuitable_options(ingest: Ingest, options: dict[str, Any]) -> None:
+    with pytest.raises(errors.InvalidArgumentError, match="subscribe_all"):
+        ingest.subscribe_all(lambda *_: None, **options)
+
+
+def test_unsubscribe_all_waits_for_running_callback(ingest: Ingest) -> None:
+    entered, release = threading.Event(), threading.Event()
+    indexer = ingest.subscribe_all(lambda *_: (entered.set(), release.wait()), "c")
+    ingest.collection("notes").append(ids("a"))
+    assert entered.wait(TIMEOUT)
+    assert not indexer.unsubscribe(0.05)
+    release.set()
+    assert indexer.unsubscribe()
+    assert ingest.collection("notes").cursor("c").backlog() == 0
+
+
+@pytest.mark.parametrize("callback", ["entered.set()", "(entered.set(), time.sleep(600))"])
+def test_program_exits_with_subscribe_all_running(tmp_path: Path, callback: str) -> None:
+    script = f"""if True:
+        import stratalog, threading, time
+        entered = threading.Event()
+        ingest = stratalog.Ingest.open("log")
+        ingest.subscribe_all(lambda *_: {callback}, "c")
+        ingest.collection("notes").append([{{"id": "a"}}])
+        entered.wait()
+    """
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=TIMEOUT)
+
+
+def test_record_goes_to_dead_letter_hook_after_max_attempts(ingest: Ingest) -> None:
+    indexed: list[str] = []
+    diverted = []
+
+    def index(_: object, records: Records) -> None:
+        if "bad" in records.ids:
+            raise OSError("cannot index")
+        indexed.extend(records.ids)
+
+    def divert(name: object, record: LogRecord, error: str) -> None:
+        diverted.append((name, record.id, error))
+
+    *_, last = ingest.collection("notes").append(ids("a", "bad", "b"))
+    with ingest.subscribe_all(index, "c", max_attempts=3, dead_letter=divert, **FAST) as indexer:
+        assert indexer.wait_for("notes", last, TIMEOUT)
+    assert (indexed, diverted) == (["a", "b"], [("notes", "bad", "OSError: cannot index")])
+
+
+def test_sys_exit_stops_subscription_and_diverts_nothing(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    notes.append(ids("a"))
+    diverted = io.StringIO()
+    subscription = notes.subscribe(
+        lambda _: sys.exit(3), "c", dead_letter=lambda _, error: diverted.write(error)
+    )
+    wait_until(lambda: subscription.status["state"] == "stopped")
+    assert (subscription.status["failures"], notes.cursor("c").backlog(), diverted.getvalue()) == (1, 1, "")
+
+
+def follow(notes: Collection, *arguments: Any, **options: Any) -> list[str]:
+    async def collect() -> list[str]:
+        return [id async for records in notes.follow(*arguments, **options) for id in records.ids]
+
+    return asyncio.run(collect())
+
+
+def test_default_start_is_the_oldest_remaining_record(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    first, last = notes.append(ids("a", "b"))
+    notes.purge(first)
+    seen: list[str] = []
+    with notes.subscribe(lambda records: seen.extend(records.ids)) as subscription:
+        assert subscription.wait_for(last, TIMEOUT)
+    assert seen == follow(notes, end=last) == ["b"]
+    with pytest.raises(errors.PurgedError):
+        notes.subscribe(len, 0)
+
+
+@pytest.mark.parametrize(("advance", "counts"), [(None, [10, 10, 10]), (False, [10, 20, 30])])
+def test_follow_advances_its_cursor(ingest: Ingest, advance: bool | None, counts: list[int]) -> None:
+    notes = ingest.collection("notes")
+    for count in counts:
+        end = notes.append(ids(*"0123456789"))[-1]
+        assert len(follow(notes, "c", end, max_batch_records=4, advance_cursor=advance)) == count
+
+
+def test_follow_advances_only_when_the_next_batch_is_requested(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    notes.append(ids("a", "b"))
+
+    async def main() -> None:
+        batches = notes.follow("c", max_batch_records=1)
+        for backlog in (2, 1):
+            await anext(batches)
+            assert notes.cursor("c").backlog() == backlog
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(batches), 0.05)
+        notes.append(ids("c"))
+        assert (await anext(batches)).ids == ["c"]
+        assert notes.cursor("c").backlog() == 1
+        notes.delete()
+        notes.append(ids("d"))
+        with pytest.raises(errors.DeletedError, match='"notes" was deleted'):
+            await anext(batches)
+
+    asyncio.run(main())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_kept_records_hold_no_deleted_file(tmp_path: Path) -> None:
+    kept = []
+    with Ingest.open(tmp_path, segment_bytes=1 << 20) as ingest:
+        notes = ingest.collection("notes")
+        for _ in range(5):
+            last = notes.append([{"id": "a", "document": "x" * 2_000}] * 500)[-1]
+            kept.append(next(notes.read()))
+            notes.purge(last)
+        ingest.compact()
+        assert str(tmp_path) not in Path("/proc/self/maps").read_text()
+    assert [record.id for record in kept] == ["a"] * 5

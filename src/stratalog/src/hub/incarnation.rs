@@ -1,0 +1,53 @@
+//! Tells a stream from the one that is created again after its deletion.
+
+use super::Feed;
+use crate::error::{Error, Result};
+use crate::ids::{LogOffset, StreamId};
+
+/// A stream between two deletions.
+///
+/// Log offsets are never reused, so the last one that was deleted identifies it. Deleting a stream that has had no
+/// record since its last deletion therefore starts no new incarnation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Incarnation {
+    stream: StreamId,
+    last_deleted: LogOffset,
+}
+
+impl Incarnation {
+    /// Returns the newest incarnation that `feed` knows of. Non-blocking.
+    pub(crate) fn current(feed: &dyn Feed, stream: StreamId) -> Self {
+        Incarnation { stream, last_deleted: feed.last_deleted(stream) }
+    }
+
+    /// Fails if `feed` knows that the stream has been deleted. Non-blocking.
+    pub(crate) fn check(self, feed: &dyn Feed) -> Result<()> {
+        if feed.last_deleted(self.stream) > self.last_deleted {
+            return Err(Error::Deleted { stream: self.stream.into() });
+        }
+        Ok(())
+    }
+
+    /// Returns whether the stream is known to have had a record. Non-blocking.
+    pub(super) fn has_had_records(self, feed: &dyn Feed) -> bool {
+        feed.newest(self.stream).is_some_and(|(_, newest)| newest > self.last_deleted)
+    }
+
+    /// Returns the result of a read, unless it may have found records that follow a deletion.
+    pub(super) fn check_read<T>(self, feed: &dyn Feed, result: Result<T>) -> Result<T> {
+        self.check(feed)?;
+        result.map_err(|error| self.explain(feed, error))
+    }
+
+    /// Replaces an error that is only the consequence of a deletion.
+    pub(super) fn explain(self, feed: &dyn Feed, error: Error) -> Error {
+        if !matches!(error, Error::Purged { .. } | Error::CursorReset { .. }) {
+            return error;
+        }
+        // A remote feed may not have heard of the deletion yet.
+        match feed.fetch_newest(self.stream).and_then(|_| self.check(feed)) {
+            Err(cause) if matches!(cause, Error::Deleted { .. }) || cause.is_unavailable() => cause,
+            _ => error,
+        }
+    }
+}

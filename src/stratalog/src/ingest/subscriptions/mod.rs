@@ -1,0 +1,153 @@
+//! One consumer for every collection, built from an ordinary subscription to each.
+//!
+//! A subscription to [`StreamId::ALL`] creates the log-wide cursor, which protects a collection until its own
+//! cursor exists. The [`Supervisor`] then subscribes to each collection once it has records, and the [`Roster`]
+//! holds the results. A collection that is consumed and stays idle after a restart costs nothing.
+
+mod roster;
+mod supervisor;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use roster::Member;
+use supervisor::Supervisor;
+
+use super::{Ingest, LogRecord, Result};
+use crate::sync::Instant;
+use crate::{
+    ConsumeError, Error as LogError, SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId,
+    SubscriptionState,
+};
+
+type ConsumeAll = Arc<dyn Fn(&StreamName, &[LogRecord]) -> Result<(), ConsumeError> + Send + Sync>;
+
+/// The subscriptions to every collection, created by [`Ingest::subscribe_all`].
+///
+/// Dropping it ends all of them, and blocks until their running callbacks have returned, as for a
+/// [`Subscription`](crate::Subscription). The cursor remains.
+#[must_use = "dropping `Subscriptions` ends them"]
+pub struct Subscriptions(Arc<Supervisor>);
+
+/// A collection that lags, fails or has stopped. See [`Subscriptions::status`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CollectionProgress {
+    /// The collection, with its name if it has one.
+    pub collection: StreamName,
+    /// [`Backfilling`](SubscriptionState::Backfilling) if the collection merely lags, and otherwise
+    /// [`Retrying`](SubscriptionState::Retrying) or [`Stopped`](SubscriptionState::Stopped).
+    pub state: SubscriptionState,
+    /// The number of records after the collection's cursor.
+    pub lag_records: u64,
+    /// The error that is being retried, or that has stopped the delivery.
+    pub last_error: Option<String>,
+}
+
+impl Subscriptions {
+    pub(super) fn new(ingest: Ingest, options: SubscribeOptions, consume: ConsumeAll) -> Result<Self> {
+        Supervisor::start(ingest, options, consume).map(Subscriptions)
+    }
+
+    /// Returns the ID. That of each collection's subscription starts with it.
+    #[must_use]
+    pub fn id(&self) -> &SubscriptionId {
+        self.0.anchor.id()
+    }
+
+    /// Lists the collections that lag, fail or have stopped, in order of ID. The list is empty if all is consumed.
+    ///
+    /// A stopped collection stays stopped until it is deleted or `subscribe_all` is called again.
+    ///
+    /// # Errors
+    /// Returns [`CursorReset`](crate::Error::CursorReset) if delivery has ended because the cursor was retired,
+    /// and the errors that are [common to all methods](Ingest#errors).
+    pub fn status(&self) -> Result<Vec<CollectionProgress>> {
+        let Supervisor { ingest, roster, cursor, .. } = &*self.0;
+        let backlogs = ingest.backlogs(cursor, 1)?;
+        roster.check_running()?;
+        let mut lags: BTreeMap<StreamId, u64> =
+            backlogs.iter().map(|backlog| (backlog.stream, backlog.records)).collect();
+        let mut listed = Vec::new();
+        for member in roster.members().iter().filter(|member| !member.is_deleted(ingest.feed())) {
+            let lag_records = lags.remove(&member.collection.id()).unwrap_or(0);
+            let lagging = (lag_records > 0).then_some((SubscriptionState::Backfilling, None));
+            if let Some((state, last_error)) = member.trouble().or(lagging) {
+                let collection = member.collection.clone();
+                listed.push(CollectionProgress { collection, state, lag_records, last_error });
+            }
+        }
+        for (id, lag_records) in lags {
+            if let Some(collection) = ingest.admin().find_collection(id)? {
+                let state = SubscriptionState::Backfilling;
+                listed.push(CollectionProgress { collection, state, lag_records, last_error: None });
+            }
+        }
+        listed.sort_unstable_by_key(|progress| progress.collection.id());
+        Ok(listed)
+    }
+
+    /// Blocks until a collection's records have been consumed through `seq_id`. Returns `false` on timeout.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Subscription::wait_for`](crate::Subscription::wait_for), and the one that keeps the
+    /// collection's subscription from starting. Also fails if the collection does not exist or is deleted.
+    pub fn wait_for(
+        &self,
+        collection: impl Into<StreamName>,
+        seq_id: SeqId,
+        timeout: impl Into<Option<Duration>>,
+    ) -> Result<bool> {
+        let Supervisor { ingest, roster, .. } = &*self.0;
+        let collection = collection.into();
+        let deadline = timeout.into().and_then(|timeout| Instant::now().checked_add(timeout));
+        loop {
+            // This also brings a remote collection's deletions up to date.
+            let status = ingest.collection(&collection).stats()?;
+            if status.log_offsets.end.previous() <= status.last_deleted {
+                let message =
+                    format!("cannot wait for collection {collection}: it has no records, or was deleted");
+                return Err(LogError::Invalid(message).into());
+            }
+            let is_current = |member: &Member| !member.is_deleted(ingest.feed());
+            let Some(member) = roster.wait_for_member(collection.id(), is_current, deadline)? else {
+                if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                    return Ok(false);
+                }
+                continue;
+            };
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let subscription = member.subscription.as_ref().map_err(|failure| failure.error.clone())?;
+            match subscription.wait_for(seq_id, remaining) {
+                // The records may belong to a collection that has replaced this one.
+                Err(_) if !is_current(&member) => {}
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Ends all subscriptions and waits for their running callbacks, like dropping the handle. This is idempotent.
+    pub fn unsubscribe(&self) {
+        // A forked child must not take a lock.
+        if self.0.ingest.feed().check_process().is_ok() {
+            self.0.stop();
+        }
+    }
+}
+
+impl Drop for Subscriptions {
+    fn drop(&mut self) {
+        self.unsubscribe();
+    }
+}
+
+impl fmt::Debug for Subscriptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscriptions")
+            .field("id", self.id())
+            .field("cursor", &self.0.cursor)
+            .finish_non_exhaustive()
+    }
+}

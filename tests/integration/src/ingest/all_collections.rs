@@ -1,0 +1,146 @@
+//! The log-wide cursor in a directory, where the conformance suite does not reach.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord};
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
+use stratalog::{Error as LogError, Log, Retention, SeqId, Start, SubscriptionState, check};
+use testkit::wrapped::Gate;
+use testkit::{TIMEOUT, buffered_options, small_options, spawn_with, wait_until};
+
+fn register(ingest: &Ingest) {
+    drop(ingest.subscribe_all(Start::cursor("indexer"), |_, _| Err("not now".into())).unwrap());
+}
+
+fn append(ingest: &Ingest, name: &str) -> SeqId {
+    ingest.submit_embedding(name, &OperationRecord::delete("a")).unwrap()
+}
+
+#[track_caller]
+fn assert_new_collection_is_protected(ingest: &Ingest) {
+    let result = ingest.collection("new").purge(append(ingest, "new"));
+    assert!(matches!(result, Err(Error::Log(LogError::BlockedByCursor { .. }))), "{result:?}");
+}
+
+#[test]
+fn cursor_survives_snapshot_and_repair() {
+    let [source, snapshot, repaired] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let ingest = Ingest::open(source.path()).unwrap();
+    register(&ingest);
+    ingest.submit_embedding("old", &OperationRecord::delete("to be damaged")).unwrap();
+    append(&ingest, "old");
+    ingest.snapshot(snapshot.path()).unwrap();
+    ingest.close().unwrap();
+    assert!(
+        check::verify(&stratalog::storage::DiskStorage::existing(source.path()).unwrap(), &mut |_| ())
+            .unwrap()
+            .findings
+            .is_empty()
+    );
+    for (name, mut bytes) in testkit::files(source.path()) {
+        if let Some(position) = bytes.windows(13).position(|window| window == b"to be damaged") {
+            bytes[position] ^= 1;
+            std::fs::write(source.path().join(name), bytes).unwrap();
+        }
+    }
+    assert_eq!(check::repair(source.path(), repaired.path(), &mut |_| ()).unwrap().lost_records(), 1);
+    for copy in [snapshot, repaired] {
+        assert_new_collection_is_protected(&Ingest::open(copy.path()).unwrap());
+    }
+}
+
+#[test]
+fn cursor_of_buffered_log_survives_power_cut() {
+    let storage = SimulatedStorage::new(1);
+    let open =
+        |storage| IngestOptions::new().log(buffered_options()).open_storage(Arc::new(storage)).unwrap();
+    let ingest = open(storage.clone());
+    register(&ingest);
+    assert_new_collection_is_protected(&open(storage.after_power_cut(Survives::Nothing, 1)));
+}
+
+#[test]
+fn purge_waits_for_cursor_that_is_being_created() {
+    let gate = Gate::default();
+    let ingest = IngestOptions::new().log(small_options());
+    let ingest = ingest.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
+    let last = append(&ingest, "a");
+    gate.close();
+    let creation =
+        spawn_with(&ingest, |ingest| ingest.collection(stratalog::StreamId::ALL).cursor("c").open());
+    wait_until("the cursor is staged", || ingest.log().unwrap().stats().queued_bytes > 0);
+    let purge = spawn_with(&ingest, move |ingest| ingest.collection("a").purge(last));
+    // This only gives a purge that takes the wrong lock the time to pass its check.
+    std::thread::sleep(Duration::from_millis(50));
+    gate.open();
+    creation.join().unwrap().unwrap();
+    assert!(matches!(purge.join().unwrap(), Err(Error::Log(LogError::BlockedByCursor { .. }))));
+}
+
+#[test]
+fn consumer_learns_that_retention_has_passed_its_cursor() {
+    let options = small_options().retention_past_cursors(Retention::new().max_stream_bytes(1));
+    let ingest = IngestOptions::new().log(options).ephemeral().unwrap();
+    register(&ingest);
+    (0..2).for_each(|_| _ = append(&ingest, "a"));
+    wait_until("a record is purged", || ingest.collection("a").purge_point().unwrap().is_some());
+
+    let all = ingest.subscribe_all(Start::cursor("indexer"), |_, _| Ok(())).unwrap();
+    wait_until("it stops", || all.status().unwrap()[0].state == SubscriptionState::Stopped);
+    assert!(all.status().unwrap()[0].last_error.as_ref().unwrap().contains("purged"));
+}
+
+#[test]
+fn subscription_that_cannot_start_is_retried() {
+    let ingest = Ingest::ephemeral().unwrap();
+    let rival = ingest.subscribe("a", Start::cursor("c"), |_| Err("not now".into())).unwrap();
+    let (tx, rx) = mpsc::channel();
+    let all =
+        ingest.subscribe_all(Start::cursor("c"), move |_, entries| Ok(tx.send(entries.len())?)).unwrap();
+    append(&ingest, "a");
+    wait_until("it fails", || all.status().unwrap()[0].state == SubscriptionState::Retrying);
+    drop(rival);
+    assert_eq!(rx.recv_timeout(TIMEOUT), Ok(1));
+}
+
+#[test]
+fn callback_can_drop_the_handle() {
+    let ingest = Ingest::ephemeral().unwrap();
+    let (handles, handle) = mpsc::channel();
+    let handle = parking_lot::Mutex::new(handle);
+    let (tx, rx) = mpsc::channel();
+    let all = ingest.subscribe_all(Start::cursor("c"), move |_, _| {
+        drop(handle.lock().recv()?);
+        Ok(tx.send(())?)
+    });
+    handles.send(all.unwrap()).unwrap();
+    append(&ingest, "a");
+    assert_eq!(rx.recv_timeout(TIMEOUT), Ok(()));
+    assert_eq!(rx.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
+}
+
+#[test]
+fn read_only_log_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    register(&Ingest::open(directory.path()).unwrap());
+    let reader = IngestOptions::new().wrap(Log::open_read_only(directory.path()).unwrap()).unwrap();
+    let result = reader.subscribe_all(Start::cursor("indexer"), |_, _| Ok(()));
+    assert!(matches!(result, Err(Error::Log(LogError::ReadOnly))), "{result:?}");
+}
+
+#[test]
+fn batch_that_follows_an_uncommitted_deletion_restores_the_name() {
+    let gate = Gate::default();
+    let ingest = IngestOptions::new().log(small_options());
+    let ingest = ingest.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
+    append(&ingest, "a");
+    gate.close();
+    let deletion = spawn_with(&ingest, |ingest| ingest.delete_log("a"));
+    wait_until("the deletion is staged", || ingest.log().unwrap().stats().queued_bytes > 0);
+    let pending = ingest.collection("a").submit(&[OperationRecord::delete("a")]).unwrap();
+    gate.open();
+    deletion.join().unwrap().unwrap();
+    pending.wait().unwrap();
+    assert_eq!(ingest.collections().unwrap()[0].name.as_deref(), Some("a"));
+}

@@ -1,0 +1,303 @@
+//! One consumer for every collection, and its log-wide cursor.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, mpsc};
+
+use stratalog::ingest::{Error, Ingest, Result, Subscriptions};
+use stratalog::{
+    Delivery, Error as LogError, LogOffset, PermanentError, Retention, SeqId, Start, StreamId,
+    SubscribeOptions, SubscriptionState,
+};
+
+use super::support::*;
+use super::{Backend, TestResult};
+use crate::wait_until;
+
+/// The log offsets that a consumer has received, by the displayed name of their collection.
+#[derive(Clone, Default)]
+struct Received(Arc<Mutex<BTreeMap<String, Vec<u64>>>>);
+
+impl Received {
+    fn subscribe(&self, ingest: &Ingest, options: SubscribeOptions) -> Result<Subscriptions> {
+        let received = self.clone();
+        ingest.subscribe_all(options, move |collection, entries| {
+            let name = collection.name().map_or_else(|| collection.to_string(), str::to_owned);
+            let mut received = received.0.lock().unwrap();
+            received.entry(name).or_default().extend(entries.iter().map(|entry| entry.log_offset.0));
+            Ok(())
+        })
+    }
+
+    fn of(&self, name: &str) -> Vec<u64> {
+        self.0.lock().unwrap().get(name).cloned().unwrap_or_default()
+    }
+
+    /// Waits without `wait_for`, which would itself point the consumer at the collection.
+    #[track_caller]
+    fn expect(&self, name: &str, offsets: &[u64]) {
+        wait_until("the records are delivered", || self.of(name).last() >= offsets.last());
+        assert_eq!(self.of(name), offsets);
+    }
+}
+
+fn from_cursor(name: &str) -> SubscribeOptions {
+    fast_retries().start(Start::cursor(name))
+}
+
+/// Appends `count` records and returns the last SeqId.
+fn append(ingest: &Ingest, name: &str, count: u64) -> Result<SeqId> {
+    Ok(ingest.collection(name).append(&records(0..count))?.last_seq_id().unwrap())
+}
+
+/// Creates a log-wide cursor whose consumer is not running.
+fn register(ingest: &Ingest, cursor: &str) -> Result<()> {
+    ingest.subscribe_all(from_cursor(cursor), |_, _| fail()).map(drop)
+}
+
+fn unpurged(ingest: &Ingest, name: &str) -> Result<u64> {
+    let offsets = ingest.collection(name).log_offsets()?;
+    Ok(offsets.end.0 - offsets.start.0)
+}
+
+pub(super) fn present_and_future_collections_are_delivered(ingest: &Client) -> TestResult {
+    append(ingest, "present", 2)?;
+    let received = Received::default();
+    let all = received.subscribe(ingest, from_cursor("c"))?;
+    append(ingest, "future", 1)?;
+    ingest.submit(1, 0..3)?;
+    received.expect("present", &[1, 2]);
+    received.expect("future", &[1]);
+    received.expect(&collection(1).to_string(), &[1, 2, 3]);
+
+    let last = append(ingest, "present", 1)?;
+    assert!(all.wait_for("present", last, ingest.timeout)?);
+    assert_eq!(received.of("present"), [1, 2, 3]);
+    assert_eq!(ingest.collection("present").cursor("c").backlog()?, 0);
+    assert_err!(all.wait_for("unknown", last, None), Error::Log(LogError::Invalid(_)));
+    wait_until("nothing lags", || all.status().unwrap().is_empty());
+    assert_eq!(ingest.collections()?.len(), 3, "the reserved stream must not be listed");
+    Ok(())
+}
+
+pub(super) fn consumer_of_all_resumes_after_restart(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    let all = Received::default().subscribe(&ingest, from_cursor("c"))?;
+    all.wait_for("a", append(&ingest, "a", 2)?, None)?;
+    drop(all);
+    append(&ingest, "a", 1)?;
+    let ingest = Client::restart(backend)?.unwrap_or(ingest);
+    append(&ingest, "b", 2)?;
+    assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1), None)?, 2);
+
+    let received = Received::default();
+    let _all = received.subscribe(&ingest, from_cursor("c"))?;
+    received.expect("a", &[3]);
+    received.expect("b", &[1, 2]);
+    Ok(())
+}
+
+pub(super) fn log_wide_cursor_holds_back_every_purge(ingest: &Client) -> TestResult {
+    register(ingest, "slow")?;
+    let new = ingest.collection("new");
+    let first = append(ingest, "new", 5)?;
+    let last = append(ingest, "new", 5)?;
+    assert_err!(
+        new.purge(first),
+        Error::Log(LogError::BlockedByCursor { cursor, current: SeqId(0), .. }) if cursor == "slow"
+    );
+    assert_eq!(ingest.apply_retention(&Retention::new().max_stream_bytes(1), None)?, 0);
+    let fast = Received::default().subscribe(ingest, from_cursor("fast").purge(true))?;
+    assert!(fast.wait_for("new", last, ingest.timeout)?);
+    new.purge_consumed()?;
+    assert_eq!(unpurged(ingest, "new")?, 10);
+
+    let received = Received::default();
+    let _slow = received.subscribe(ingest, from_cursor("slow").purge(true))?;
+    received.expect("new", &Vec::from_iter(1..=10));
+    wait_until("the records are purged", || unpurged(ingest, "new").unwrap() == 0);
+    Ok(())
+}
+
+pub(super) fn log_wide_cursor_protects_recreated_collection(ingest: &Client) -> TestResult {
+    let all = Received::default().subscribe(ingest, from_cursor("c"))?;
+    all.wait_for("a", append(ingest, "a", 2)?, None)?;
+    drop(all);
+    ingest.collection("a").delete()?;
+    let last = append(ingest, "a", 2)?;
+    assert_err!(ingest.collection("a").purge(last), Error::Log(LogError::BlockedByCursor { .. }));
+    Ok(())
+}
+
+pub(super) fn retired_cursor_holds_back_nothing(ingest: &Client) -> TestResult {
+    let all = Received::default().subscribe(ingest, from_cursor("c"))?;
+    all.wait_for("old", append(ingest, "old", 1)?, None)?;
+    assert_err!(ingest.retire_cursor("c"), Error::Log(LogError::SubscriptionConflict { .. }));
+    drop(all);
+    ingest.collection("kept").cursor("other").open()?;
+    let appended = [("old", append(ingest, "old", 1)?), ("new", append(ingest, "new", 1)?)];
+    let is_log_wide = |cursor: &stratalog::Cursor| cursor.stream == StreamId::ALL && cursor.name == "c";
+    assert!(ingest.status()?.cursors.iter().any(is_log_wide));
+
+    assert!(ingest.retire_cursor("c")?);
+    for (name, last) in appended {
+        ingest.collection(name).purge(last)?;
+    }
+    assert_eq!(Vec::from_iter(ingest.status()?.cursors.iter().map(|cursor| &cursor.name)), ["other"]);
+    assert!(!ingest.retire_cursor("c")?);
+    Ok(())
+}
+
+pub(super) fn records_consumed_by_an_earlier_run_are_purged(ingest: &Client) -> TestResult {
+    let all = Received::default().subscribe(ingest, from_cursor("c"))?;
+    all.wait_for("quiet", append(ingest, "quiet", 3)?, None)?;
+    drop(all);
+    let _all = Received::default().subscribe(ingest, from_cursor("c").purge(true))?;
+    wait_until("the records are purged", || unpurged(ingest, "quiet").unwrap() == 0);
+    Ok(())
+}
+
+pub(super) fn troubled_collections_delay_no_other(ingest: &Client) -> TestResult {
+    let (release, released) = mpsc::channel::<()>();
+    let released = Mutex::new(released);
+    let all = ingest.subscribe_all(from_cursor("c"), move |collection, _| match collection.name() {
+        Some("failing") => fail(),
+        Some("rejected") => Err(PermanentError::new("no such tenant").into()),
+        Some("slow") => Ok(released.lock().unwrap().recv()?),
+        _ => Ok(()),
+    })?;
+    let failing = append(ingest, "failing", 1)?;
+    append(ingest, "rejected", 2)?;
+    append(ingest, "slow", 3)?;
+    assert!(all.wait_for("healthy", append(ingest, "healthy", 1)?, ingest.timeout)?);
+    let error = all.wait_for("failing", failing, None).unwrap_err().to_string();
+    assert!(error.contains("\"failing\"") && error.contains("the index is full"), "{error}");
+
+    let expected = BTreeMap::from([
+        ("\"failing\"".to_owned(), (SubscriptionState::Retrying, 1, Some("the index is full".to_owned()))),
+        ("\"rejected\"".to_owned(), (SubscriptionState::Stopped, 2, Some("no such tenant".to_owned()))),
+        ("\"slow\"".to_owned(), (SubscriptionState::Backfilling, 3, None)),
+    ]);
+    wait_until("the status names them", || {
+        let listed = all.status().unwrap().into_iter();
+        expected
+            == listed
+                .map(|item| (item.collection.to_string(), (item.state, item.lag_records, item.last_error)))
+                .collect()
+    });
+    Ok(release.send(())?)
+}
+
+pub(super) fn recreated_collection_is_consumed_again(ingest: &Client) -> TestResult {
+    let received = Received::default();
+    let all = received.subscribe(ingest, from_cursor("c").purge(true))?;
+    for round in 1..=5 {
+        let last = append(ingest, "a", 1)?;
+        if round % 2 == 0 {
+            assert!(all.wait_for("a", last, ingest.timeout)?);
+        }
+        received.expect("a", &Vec::from_iter(1..=round));
+        ingest.collection("a").delete()?;
+    }
+    assert_eq!(all.status()?, []);
+    Ok(())
+}
+
+pub(super) fn deletion_ends_the_trouble_of_a_collection(ingest: &Client) -> TestResult {
+    let hour = std::time::Duration::from_secs(3_600);
+    let options = from_cursor("c").initial_backoff(hour).max_backoff(hour);
+    let (tx, rx) = mpsc::channel();
+    let all = ingest.subscribe_all(options, move |collection, entries| {
+        match (collection.name(), entries[0].log_offset) {
+            (Some("failing"), LogOffset(1)) => fail(),
+            (Some("rejected"), LogOffset(1)) => Err(PermanentError::new("no such tenant").into()),
+            _ => Ok(tx.send(collection.clone())?),
+        }
+    })?;
+    for name in ["failing", "rejected"] {
+        append(ingest, name, 1)?;
+        wait_until("it fails", || all.status().unwrap().iter().any(|item| item.last_error.is_some()));
+        ingest.collection(name).delete()?;
+        append(ingest, name, 1)?;
+        assert_eq!(rx.recv_timeout(ingest.timeout)?, name.into());
+    }
+    Ok(())
+}
+
+pub(super) fn fork_is_consumed_from_its_sources_cursor(ingest: &Client) -> TestResult {
+    append(ingest, "source", 3)?;
+    let second = ingest.collection("source").seq_id_at(LogOffset(2))?.unwrap();
+    ingest.collection("source").cursor("c").advance(second)?;
+    let received = Received::default();
+    let failing = ingest.subscribe_all(from_cursor("c"), {
+        let received = received.clone();
+        move |collection, entries| {
+            if collection.name() == Some("source") {
+                return fail();
+            }
+            let offsets = entries.iter().map(|entry| entry.log_offset.0).collect();
+            received.0.lock().unwrap().insert(collection.name().unwrap().to_owned(), offsets);
+            Ok(())
+        }
+    })?;
+    wait_until("the first search is over", || failing.status().unwrap()[0].last_error.is_some());
+    ingest.collection("source").fork("copy", LogOffset(1))?;
+    received.expect("copy", &[3]);
+    Ok(())
+}
+
+pub(super) fn dropping_the_handle_ends_all_delivery(ingest: &Client) -> TestResult {
+    let (tx, rx) = mpsc::channel();
+    let all = ingest.subscribe_all(from_cursor("c"), move |_, _| Ok(tx.send(())?))?;
+    assert_err!(register(ingest, "c"), Error::Log(LogError::SubscriptionConflict { .. }));
+    for name in ["a", "b"] {
+        append(ingest, name, 1)?;
+        rx.recv_timeout(ingest.timeout)?;
+    }
+    drop(all);
+    assert!(ingest.status()?.subscriptions.is_empty());
+    assert_eq!(rx.recv_timeout(ingest.timeout), Err(mpsc::RecvTimeoutError::Disconnected));
+    Ok(register(ingest, "c")?)
+}
+
+pub(super) fn reset_ends_the_consumer_of_all(ingest: &Client) -> TestResult {
+    let all = Received::default().subscribe(ingest, from_cursor("c"))?;
+    all.wait_for("a", append(ingest, "a", 1)?, None)?;
+    ingest.reset()?;
+    let last = append(ingest, "b", 1)?;
+    assert!(all.status().is_err() && all.wait_for("b", last, None).is_err());
+    assert_eq!(ingest.status()?.cursors, []);
+    Ok(())
+}
+
+pub(super) fn unsuitable_options_create_no_log_wide_cursor(ingest: &Client) -> TestResult {
+    for options in [
+        SubscribeOptions::new(),
+        Start::Oldest.into(),
+        from_cursor("c").end(SeqId(9)),
+        from_cursor("c").delivery(Delivery::Inline),
+        from_cursor("c").max_batch_records(0),
+        from_cursor(""),
+    ] {
+        let error = ingest.subscribe_all(options, |_, _| Ok(())).unwrap_err();
+        assert_eq!(error.kind(), stratalog::ErrorKind::InvalidArgument, "{error}");
+    }
+    assert_eq!(ingest.status()?.cursors, []);
+    Ok(())
+}
+
+pub(super) fn reserved_stream_is_not_a_collection(ingest: &Client) -> TestResult {
+    register(ingest, "c")?;
+    append(ingest, "a", 1)?;
+    let reserved = ingest.collection(StreamId::ALL);
+    for result in [
+        reserved.append(&records(0..1)).map(drop),
+        reserved.submit(&records(0..1)).map(drop),
+        reserved.continue_at(LogOffset(5)),
+        reserved.delete(),
+        ingest.collection("a").fork(StreamId::ALL, LogOffset(1)).map(drop),
+    ] {
+        assert_err!(result, Error::Log(LogError::Invalid(_)));
+    }
+    assert_eq!(reserved.cursors()?.len(), 1);
+    Ok(())
+}
