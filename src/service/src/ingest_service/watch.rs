@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stratalog::{SeqId, StreamId};
 use stratalog_proto::MAX_WATCHED_COLLECTIONS;
-use tokio::time::{self, MissedTickBehavior};
+use tokio::time::{self, Instant};
 use tonic::Status;
 
 use super::{Hooks, ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
@@ -18,8 +18,12 @@ use crate::state::State;
 use crate::telemetry::metrics::StreamKind;
 use crate::v1::{Collection, WatchRequest, WatchResponse};
 
-/// The interval at which the log's committed SeqId is reported, even if the watched collections are idle.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+/// The shortest interval at which the log's committed SeqId is reported, even if the watched collections are idle.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval as a multiple of the previous report's duration. A report visits every watched collection, and
+/// delays the stream's other responses meanwhile.
+const PROGRESS_INTERVAL_FACTOR: u32 = 20;
 /// The memory for one watched collection: its table entries, and its status in the queued responses.
 const WATCH_BYTES: u64 = 768;
 
@@ -38,8 +42,7 @@ pub(super) fn watch(
         let mut reported = 0;
         // PostgreSQL numbers each collection separately, so it has no log-wide progress to report.
         let has_global_order = state.ingest.admin().is_nonblocking();
-        let mut ticker = time::interval(PROGRESS_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = time::interval(MIN_PROGRESS_INTERVAL);
         loop {
             let (collections, committed) = tokio::select! {
                 request = incoming.next() => {
@@ -57,7 +60,10 @@ pub(super) fn watch(
                 }
                 changed = listener.changed() => (statuses(&state, changed).await?, 0),
                 _ = ticker.tick(), if has_global_order && !listener.collections().is_empty() => {
+                    let start = Instant::now();
                     let update = progress(&state, listener.collections(), reported).await?;
+                    let interval = start.elapsed() * PROGRESS_INTERVAL_FACTOR;
+                    ticker.reset_after(interval.clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL));
                     let Some((collections, committed)) = update else { continue };
                     reported = committed;
                     (collections, committed)
@@ -107,7 +113,7 @@ fn update_watch_set(
         listener.remove(parse_collection(id)?);
     }
     let added: HashSet<_> = request.add.iter().map(|id| parse_collection(id)).collect::<Result<_, _>>()?;
-    let count = listener.collections().union(&added).count();
+    let count = listener.collections().len() + added.difference(listener.collections()).count();
     if count > MAX_WATCHED_COLLECTIONS {
         let message = format!("cannot watch {count} collections; the limit is {MAX_WATCHED_COLLECTIONS}");
         return Err(Status::resource_exhausted(message));
