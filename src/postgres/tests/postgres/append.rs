@@ -304,6 +304,7 @@ fn repeated_batches_are_detected_as_on_a_directory() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn batch_behind_its_producers_other_batch_reports_the_queue() {
     let schema = schema();
     let ingest = open(&schema);

@@ -160,6 +160,7 @@ fn age_limits_stop_at_cursors_or_overrun_them() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn consumer_of_all_learns_that_retention_has_passed_its_cursor() {
     let retention = Retention::new().max_stream_bytes(1);
     let ingest = options(&schema()).retention_past_cursors(retention).connect(&address()).unwrap();
@@ -172,6 +173,7 @@ fn consumer_of_all_learns_that_retention_has_passed_its_cursor() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn delayed_purge_spares_records_that_follow_a_log_wide_cursor() {
     let schema = schema();
     let ingest = open(&schema);
