@@ -53,7 +53,7 @@ def main() -> None:
     parser.add_argument("--records", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=9)
     arguments = parser.parse_args()
-    print("| Records/s | Mapped | Positioned | Ratio |\n|---|--:|--:|--:|")
+    print("| Records per CPU second | Mapped | Positioned | Ratio |\n|---|--:|--:|--:|")
     with tempfile.TemporaryDirectory() as directory:
         with Ingest.open(directory, durability="buffered") as ingest:
             for _ in range(arguments.records // len(VECTORS)):
@@ -65,9 +65,9 @@ def main() -> None:
             rates: dict[str, list[float]] = {mode: [] for mode in MODES}
             for mode in MODES * arguments.rounds:
                 with Ingest.open(directory, durability="buffered", read_mode=mode) as ingest:
-                    start = time.perf_counter()
+                    start = time.process_time()
                     count = workload(ingest.collection("notes"))
-                    rates[mode].append(count / (time.perf_counter() - start))
+                    rates[mode].append(count / (time.process_time() - start))
             mapped, positioned = (statistics.median(rates[mode]) for mode in MODES)
             print(f"| {name} | {mapped:,.0f} | {positioned:,.0f} | {positioned / mapped:.2f} |")
 
