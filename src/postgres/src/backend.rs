@@ -72,7 +72,8 @@ const PURGE: &str = versioned!(
         missing_cursor!("$1"),
         " as missing, offset_at($1, $2) as requested,
             (select seq_at($1, min(log_offset)) from cursors where collection = $1) as consumed) seen,
-        purge_collection($1, case when missing is null then coalesce($2, consumed) else 0 end), report($1, results)"
+        purge_collection($1, case when missing is null then coalesce($2, consumed, 0) else 0 end),
+        report($1, results)"
     )
 );
 const CURSOR_STATE: &str = "

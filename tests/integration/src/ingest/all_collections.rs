@@ -6,8 +6,9 @@ use std::time::Duration;
 use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord};
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
 use stratalog::{Error as LogError, Log, Retention, SeqId, Start, SubscriptionState, check};
+use testkit::clock::ClockedStorage;
 use testkit::wrapped::Gate;
-use testkit::{TIMEOUT, buffered_options, small_options, spawn_with, wait_until};
+use testkit::{TIMEOUT, buffered_options, manual_options, small_options, spawn_with, wait_until};
 
 fn register(ingest: &Ingest) {
     drop(ingest.subscribe_all(Start::cursor("indexer"), |_, _| Err("not now".into())).unwrap());
@@ -89,6 +90,51 @@ fn consumer_learns_that_retention_has_passed_its_cursor() {
     let all = ingest.subscribe_all(Start::cursor("indexer"), |_, _| Ok(())).unwrap();
     wait_until("it stops", || all.status().unwrap()[0].state == SubscriptionState::Stopped);
     assert!(all.status().unwrap()[0].last_error.as_ref().unwrap().contains("purged"));
+}
+
+/// Returns a log whose policy has been applied to two records that the log-wide cursor has not consumed.
+fn after_retention_past_cursors(retention: Retention) -> Ingest {
+    let clock = ClockedStorage::at(0);
+    let options = manual_options().retention_past_cursors(retention.max_age(Duration::from_secs(1)));
+    let ingest = IngestOptions::new().log(options).open_storage(Arc::new(clock.clone())).unwrap();
+    register(&ingest);
+    (0..2).for_each(|_| _ = append(&ingest, "a"));
+    for _ in 0..2 {
+        ingest.log().unwrap().run_maintenance().unwrap();
+        clock.advance(10_000_000);
+    }
+    ingest
+}
+
+#[test]
+fn protected_cursor_may_be_log_wide() {
+    for (protected, unpurged) in [("indexer", 2), ("another", 0)] {
+        let ingest = after_retention_past_cursors(Retention::new().protected_cursor(protected));
+        assert_eq!(ingest.collection("a").read(..).unwrap().count(), unpurged, "{protected}");
+    }
+}
+
+#[test]
+fn consumer_learns_that_retention_has_purged_its_whole_backlog() {
+    let ingest = after_retention_past_cursors(Retention::new());
+    let all = ingest.subscribe_all(Start::cursor("indexer"), |_, _| Ok(())).unwrap();
+    wait_until("it stops", || {
+        all.status().unwrap().iter().any(|progress| progress.state == SubscriptionState::Stopped)
+    });
+}
+
+#[test]
+fn collections_that_are_deleted_at_once_leave_no_cursors() {
+    let ingest = Ingest::ephemeral().unwrap();
+    let all = ingest.subscribe_all(Start::cursor("indexer"), |_, _| Ok(())).unwrap();
+    for name in (0..400).map(|n| format!("tenant-{n}")) {
+        append(&ingest, &name);
+        ingest.collection(name.as_str()).delete().unwrap();
+    }
+    assert!(all.wait_for("last", append(&ingest, "last"), TIMEOUT).unwrap());
+    wait_until("only the log-wide cursor and the last one remain", || {
+        ingest.status().unwrap().cursors.len() == 2
+    });
 }
 
 #[test]

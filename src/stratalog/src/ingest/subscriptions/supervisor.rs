@@ -1,6 +1,6 @@
 //! Finds the collections that have records, and subscribes to them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
@@ -139,14 +139,26 @@ impl Supervisor {
             self.roster.discover(backlog.stream);
         }
         let interval = (start.elapsed() * POLL_INTERVAL_FACTOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-        // An earlier run may have consumed records without purging them.
-        if matches!(search, Search::First) && self.options.purges() {
-            let unpurged =
-                self.ingest.collections()?.into_iter().filter(|info| !info.status.log_offsets.is_empty());
-            unpurged.for_each(|info| self.roster.discover(info.id));
+        if matches!(search, Search::First) {
+            self.discover_unfinished()?;
         }
         *self.next_search.lock() =
             if self.ingest.log().is_some() { Search::Never } else { Search::At(Instant::now() + interval) };
+        Ok(())
+    }
+
+    /// Queues the collections that need a subscription although they may have no backlog: an earlier run has consumed
+    /// records without purging them, or retention has purged some that it has not consumed.
+    fn discover_unfinished(&self) -> Result<()> {
+        let cursors = self.ingest.status()?.cursors.into_iter().filter(|cursor| cursor.name == self.cursor);
+        let consumed: HashMap<_, _> = cursors.map(|cursor| (cursor.stream, cursor.log_offset)).collect();
+        for info in self.ingest.collections()? {
+            let unpurged = info.status.log_offsets;
+            let is_overrun = consumed.get(&info.id).is_some_and(|consumed| consumed.next() < unpurged.start);
+            if is_overrun || self.options.purges() && !unpurged.is_empty() {
+                self.roster.discover(info.id);
+            }
+        }
         Ok(())
     }
 
@@ -198,7 +210,12 @@ impl Supervisor {
             watch.as_ref().map_err(Error::clone).and_then(|_| self.ingest.admin().find_collection(id));
         let (collection, result) = match found {
             Ok(Some(collection)) => (collection.clone(), self.subscribe(collection)),
-            Ok(None) => return self.roster.forget(id),
+            Ok(None) => {
+                // A subscription that started during the deletion has created its cursor again. If that remains, it only
+                // duplicates the log-wide one.
+                let _ = self.ingest.collection(id).cursor(&self.cursor).remove();
+                return self.roster.forget(id);
+            }
             Err(error) => (id.into(), Err(error)),
         };
         let subscription = result.map_err(|error| self.record_failure(&collection, error, failures + 1));

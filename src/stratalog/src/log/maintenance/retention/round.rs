@@ -72,7 +72,7 @@ impl Enforcement {
     /// Returns the position of the slowest cursor that the policy may not pass, if that is before `upto`.
     fn blocking_cursor(&self, state: &ControlState, stream: &StreamId, upto: Point) -> Option<Point> {
         let cursor = if self.past_cursors {
-            state.cursor(stream, self.retention.protected_cursor?)
+            state.cursor_or_log_wide(stream, self.retention.protected_cursor?)
         } else {
             state.slowest_cursor(stream).map(|(_, point)| point)
         };
