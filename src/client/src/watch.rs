@@ -118,13 +118,10 @@ impl Watcher {
     async fn run_stream(&self, additions: &mut UnboundedReceiver<StreamId>) -> bool {
         let (tx, rx) = mpsc::unbounded_channel();
         let mut requests = 0;
-        let mut reported = None;
-        let mut send = |add: &[StreamId], remove: &[StreamId]| {
-            let subscriptions = u32::try_from(self.cache.consumer_count()).ok();
-            let is_unchanged = std::mem::replace(&mut reported, subscriptions) == subscriptions;
-            if is_unchanged && add.is_empty() && remove.is_empty() {
-                return true;
-            }
+        // Counting visits every subscription, which is too slow to repeat for each request.
+        let count = || u32::try_from(self.cache.consumer_count()).ok();
+        let mut subscriptions = count();
+        let mut send = |add: &[StreamId], remove: &[StreamId], subscriptions: Option<u32>| {
             requests += 1;
             let mut state = self.state.lock();
             for id in add {
@@ -134,7 +131,7 @@ impl Watcher {
             tx.send(WatchRequest { add, remove, subscriptions }).is_ok()
         };
         for ids in self.ids().chunks(MAX_IDS_PER_REQUEST) {
-            send(ids, &[]);
+            send(ids, &[], subscriptions);
         }
         let request = self.rpc.streaming_request(UnboundedReceiverStream::new(rx));
         let mut responses = match self.rpc.client().watch(request).await {
@@ -157,9 +154,15 @@ impl Watcher {
                     }
                     Ok(None) | Err(_) => false,
                 },
-                Some(id) = additions.recv() => send(&[id], &[]),
-                _ = eviction.tick() => send(&[], &self.evict()),
-                _ = report.tick() => send(&[], &[]),
+                Some(id) = additions.recv() => send(&[id], &[], subscriptions),
+                _ = eviction.tick() => {
+                    let evicted = self.evict();
+                    evicted.is_empty() || send(&[], &evicted, subscriptions)
+                }
+                _ = report.tick() => {
+                    let previous = std::mem::replace(&mut subscriptions, count());
+                    subscriptions == previous || send(&[], &[], subscriptions)
+                }
             };
             if !is_open {
                 return made_progress;

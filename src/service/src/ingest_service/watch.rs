@@ -95,11 +95,21 @@ async fn progress(
     if state.lookup(move |state| Ok(state.ingest.collection(id).stats()?.committed.0)).await? <= reported {
         return Ok(None);
     }
-    let mut collections = statuses(state, ids.clone()).await?;
-    // The statuses are read at different times, so only the lowest committed SeqId is valid for all of them.
-    let committed = collections.iter().map(|collection| collection.committed).min().unwrap_or(0);
-    collections.retain(|collection| collection.newest_seq_id > reported);
-    Ok(Some((collections, committed)))
+    let ids = Vec::from_iter(ids.iter().copied());
+    let scan = move |state: &State| {
+        let mut collections = Vec::new();
+        let mut committed = u64::MAX;
+        for id in ids {
+            let status = state.ingest.collection(id).stats()?;
+            // The statuses are read at different times, so only the lowest committed SeqId is valid for all of them.
+            committed = committed.min(status.committed.0);
+            if status.newest_seq_id.0 > reported {
+                collections.push(Collection::new(id, &status));
+            }
+        }
+        Ok(Some((collections, committed)))
+    };
+    state.lookup(scan).await
 }
 
 /// Applies a request to the watched set, and returns the collections that it adds.
