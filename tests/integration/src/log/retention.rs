@@ -228,8 +228,8 @@ fn retention_runs_in_background() {
     let storage = MemoryStorage::with_system_clock();
     let options = small_options().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20)));
     let log = open(&options, &storage);
-    log.stream(stream(1)).append(batch(0, 10, 9_000)).unwrap();
     log.stream(stream(1)).cursor("none").advance(SeqId(0)).unwrap();
+    log.stream(stream(1)).append(batch(0, 10, 9_000)).unwrap();
     wait_until("the records are dropped", || log.stats().retention.purged_records == 10);
     assert_eq!(log.stats().retention.unconsumed_records, 10);
     assert_eq!(read_all(&log), []);
