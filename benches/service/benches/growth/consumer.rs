@@ -1,7 +1,8 @@
 //! Measures what idle collections cost a consumer of all collections.
 //!
-//! Run it with `src/postgres/cluster --one cargo bench --bench growth -- consumer`. Each collection has one record.
-//! The first start consumes and purges them all, and the restart finds nothing to do. Each runs in a new process.
+//! Run it with `src/postgres/cluster --one cargo bench -p stratalog-service-bench --bench growth -- consumer`.
+//! Each collection has one record. The first start consumes and purges them all, and the restart finds nothing to do.
+//! Each runs in a new process.
 
 use std::process::Command;
 use std::sync::mpsc;
