@@ -70,7 +70,8 @@ struct State {
 
 impl State {
     fn enqueue(&mut self, id: StreamId) -> bool {
-        let is_new = self.end.is_none() && self.queued.insert(id);
+        // A remote backend also reports on the stream of the log-wide cursor, which is not a collection.
+        let is_new = id != StreamId::ALL && self.end.is_none() && self.queued.insert(id);
         if is_new {
             self.queue.push_back(id);
         }

@@ -211,15 +211,24 @@ impl Supervisor {
         let (collection, result) = match found {
             Ok(Some(collection)) => (collection.clone(), self.subscribe(collection)),
             Ok(None) => {
-                // A subscription that started during the deletion has created its cursor again. If that remains, it only
-                // duplicates the log-wide one.
-                let _ = self.ingest.collection(id).cursor(&self.cursor).remove();
+                // If the cursor remains, it only duplicates the log-wide one.
+                let _ = self.remove_stray_cursor(id);
                 return self.roster.forget(id);
             }
             Err(error) => (id.into(), Err(error)),
         };
         let subscription = result.map_err(|error| self.record_failure(&collection, error, failures + 1));
         self.roster.add_member(Member { collection, incarnation, subscription });
+    }
+
+    /// Removes the cursor that a subscription has created again by starting while its collection was being deleted.
+    fn remove_stray_cursor(&self, id: StreamId) -> Result<()> {
+        let cursor = self.ingest.collection(id).cursor(&self.cursor);
+        // The cursor is read first, because a new fork brings its own. No fork can be created while one exists.
+        if cursor.get()?.is_some() && self.ingest.admin().find_collection(id)?.is_none() {
+            cursor.remove()?;
+        }
+        Ok(())
     }
 
     fn subscribe(&self, collection: StreamName) -> Result<Subscription> {
