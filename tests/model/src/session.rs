@@ -93,6 +93,9 @@ impl<'a> SessionRunner<'a> {
             }
             Op::Delete { stream } => {
                 self.settle_pending(run, true)?;
+                // Deleting its stream would stop the inline subscription.
+                let stream =
+                    if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
                 let live = &run.history.live;
                 let contents = live.stream(stream);
                 let has_attributes = live.attributes.keys().any(|(owner, _)| *owner == stream);
@@ -406,7 +409,8 @@ impl<'a> SessionRunner<'a> {
         self.settle_pending(run, true)?;
         (self.poisoned, self.rejects_writes) = (false, false);
         self.policies = policies(self.session);
-        (self.expected_deliveries, self.last_refresh_seq) = (0, None);
+        self.expected_deliveries = 0;
+        self.last_refresh_seq = None;
         self.handle = run.open(self.session)?;
         Ok(())
     }
