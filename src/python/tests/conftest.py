@@ -25,8 +25,8 @@ def wait_until(condition: Callable[[], Any]) -> Any:
 def files_containing(directory: Path, text: bytes) -> list[Path]:
     """Return the files under ``directory`` that contain ``text``."""
     found = []
-    for path in directory.rglob("*"):
-        with suppress(FileNotFoundError, IsADirectoryError):  # An open log renames files in the background.
+    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
+        with suppress(FileNotFoundError):  # An open log renames files in the background.
             if text in path.read_bytes():
                 found.append(path)
     return found

@@ -14,6 +14,7 @@ from stratalog.chroma.cli import main
 from stratalog.chroma.store import child
 from stratalog.chroma.store.engine import Engine
 
+from ..conftest import files_containing
 from ..store.conftest import connect, store_of
 
 
@@ -32,7 +33,7 @@ def exposed(root, secret):
             not (root / parent).stat().st_mode & 0o077 for parent in path.relative_to(root).parents[:-1]
         )
 
-    files = [path for path in root.rglob("*") if path.is_file() and secret.encode() in path.read_bytes()]
+    files = files_containing(root, secret.encode())
     assert files
     return [path for path in files if not is_private(path)]
 

@@ -1,6 +1,7 @@
 """A failing write or collection must not block the others, and an outage must not discard writes."""
 
 import json
+import os
 from unittest.mock import Mock
 
 import numpy as np
@@ -8,6 +9,7 @@ import pytest
 from chromadb.errors import ChromaError, InternalError, InvalidArgumentError, RateLimitError
 from stratalog.chroma import RejectedError
 from stratalog.chroma.store import files, tasks, validation
+from stratalog.chroma.store.directory import Directory
 from stratalog.chroma.store.engine import Engine
 from stratalog.errors import ConflictError, RetryError
 
@@ -176,6 +178,22 @@ def test_fill_does_not_omit_a_record_that_chroma_once_had(data, monkeypatch):
         monkeypatch.undo()
         client.repair("renamed")
         assert contents(client)["renamed"] == expected["main"] and not list(client.dead_letters())
+
+
+def test_disk_usage_skips_an_index_that_is_removed_meanwhile(data, monkeypatch):
+    connect(data).close()
+    index = data / "cache" / "dropped"
+    index.mkdir()
+    scandir = os.scandir
+
+    def remove_and_scan(path):
+        if str(path) == str(index) and index.exists():
+            index.rmdir()
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", remove_and_scan)
+    assert Directory(data).disk_usage()["cache"] > 0
+    assert not index.exists()
 
 
 def test_fill_is_verified(data, monkeypatch):
