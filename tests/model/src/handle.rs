@@ -7,21 +7,39 @@ use stratalog::ingest::{self, Ingest, IngestOptions};
 use stratalog::storage::Storage;
 use stratalog::{
     Batch, Condition, Cursor, Delivery, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,
-    Record, Result, SeqId, Start, SubscribeOptions,
+    Record, Result, SeqId, Start, SubscribeOptions, Subscription,
 };
 
 use crate::payload::{Codec, RecordId};
 use crate::program::Layer;
 use crate::state::stream_id;
 
-/// The records received by the inline subscription.
-pub(crate) type Delivered = Arc<Mutex<Vec<Record>>>;
+/// An inline subscription to stream 0.
+#[derive(Default)]
+pub(crate) struct InlineSubscriber {
+    pub(crate) delivered: Arc<Mutex<Vec<Record>>>,
+    subscription: Mutex<Option<Subscription>>,
+}
+
+impl InlineSubscriber {
+    /// Subscribes to the records that follow, in place of any earlier subscription.
+    fn subscribe(&self, log: &Log) -> Result<()> {
+        let sink = Arc::clone(&self.delivered);
+        let inline = SubscribeOptions::new().start(Start::Now).delivery(Delivery::Inline);
+        let subscription = log.stream(stream_id(0)).subscribe(inline, move |records| {
+            sink.lock().extend_from_slice(records);
+            Ok(())
+        })?;
+        *self.subscription.lock() = Some(subscription);
+        Ok(())
+    }
+}
 
 /// An open log, accessed through one of the API layers.
 pub(crate) enum Handle {
     Log(Log),
     /// A log with an inline subscription to stream 0.
-    Hub(Log, Delivered),
+    Hub(Log, InlineSubscriber),
     Ingest(Ingest),
 }
 
@@ -48,16 +66,9 @@ impl Handle {
             }
             Layer::Hub => {
                 let log = options.open_storage(storage)?;
-                let delivered = Delivered::default();
-                let sink = Arc::clone(&delivered);
-                let inline = SubscribeOptions::new().start(Start::Now).delivery(Delivery::Inline);
-                log.stream(stream_id(0))
-                    .subscribe(inline, move |records| {
-                        sink.lock().extend_from_slice(records);
-                        Ok(())
-                    })?
-                    .detach();
-                Ok(Handle::Hub(log, delivered))
+                let subscriber = InlineSubscriber::default();
+                subscriber.subscribe(&log)?;
+                Ok(Handle::Hub(log, subscriber))
             }
         }
     }
@@ -164,6 +175,11 @@ impl Handle {
     pub(crate) fn delete(&self, stream: u64) -> Result<()> {
         match self {
             Handle::Ingest(ingest) => to_log_result(ingest.delete_log(stream_id(stream))),
+            Handle::Hub(log, subscriber) if stream == 0 => {
+                // Even a deletion that reports an error may have stopped the subscription.
+                let deleted = log.stream(stream_id(stream)).delete();
+                deleted.and(subscriber.subscribe(log))
+            }
             _ => self.log().stream(stream_id(stream)).delete(),
         }
     }

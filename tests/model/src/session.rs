@@ -93,9 +93,6 @@ impl<'a> SessionRunner<'a> {
             }
             Op::Delete { stream } => {
                 self.settle_pending(run, true)?;
-                // Deleting its stream would stop the inline subscription.
-                let stream =
-                    if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
                 let live = &run.history.live;
                 let contents = live.stream(stream);
                 let has_attributes = live.attributes.keys().any(|(owner, _)| *owner == stream);
@@ -156,8 +153,8 @@ impl<'a> SessionRunner<'a> {
         }
         // Whatever the log claims, a power cut must spare what a consumer has seen, or could on a follower.
         self.pulls.iter().for_each(|(.., pull)| run.history.mark_durable(pull.seq_id().0));
-        if let Handle::Hub(_, delivered) = handle {
-            run.history.mark_durable(delivered.lock().last().map_or(0, |last| last.seq_id.0));
+        if let Handle::Hub(_, subscriber) = handle {
+            run.history.mark_durable(subscriber.delivered.lock().last().map_or(0, |last| last.seq_id.0));
         }
         run.history.mark_durable(self.follower.as_ref().map_or(0, |follower| follower.durable().0));
     }
@@ -909,12 +906,12 @@ impl<'a> SessionRunner<'a> {
 
     /// Checks that the inline subscription received each record before its append returned.
     fn check_delivered(&mut self, run: &Run<'_>) -> CheckResult {
-        let Some(Handle::Hub(_, delivered)) = &self.handle else { return Ok(()) };
+        let Some(Handle::Hub(_, subscriber)) = &self.handle else { return Ok(()) };
         if self.may_fail(run) || self.fault_injected(run) {
             return Ok(());
         }
         let mut last = 0;
-        let records = delivered.lock();
+        let records = subscriber.delivered.lock();
         for record in records.iter() {
             let (owner, entry) = identify(run.codec, record)?;
             check_committed(&run.history.live, owner, record.log_offset, entry)?;
