@@ -31,6 +31,7 @@ pub(super) struct DiskFile {
     /// The shared lock on this file lasts until it is closed and all its mappings are dropped.
     file: File,
     directory: Arc<Directory>,
+    mmap_reads: bool,
     mmap_writes: bool,
     needs_zero_fill: bool,
     /// The writable mapping, created on first use. It is `None` if the file cannot be mapped.
@@ -49,6 +50,7 @@ impl DiskFile {
         DiskFile {
             file,
             directory,
+            mmap_reads: true,
             mmap_writes,
             needs_zero_fill: false,
             write_map: OnceLock::new(),
@@ -56,6 +58,10 @@ impl DiskFile {
             writes: AtomicU32::new(0),
             removed: AtomicBool::new(false),
         }
+    }
+
+    pub(super) fn with_mmap_reads(self, mmap_reads: bool) -> Self {
+        DiskFile { mmap_reads, ..self }
     }
 
     pub(super) fn with_zero_fill(self, needs_zero_fill: bool) -> Self {
@@ -219,7 +225,7 @@ impl StorageFile for DiskFile {
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
         // A writer may have released its preallocated space since the caller read the size.
         let len = len.min(self.size()?);
-        if len == 0 {
+        if len == 0 || !self.mmap_reads {
             return Ok(None);
         }
         let reservation = AddressSpace::reserve(len)?;

@@ -64,6 +64,12 @@ impl DiskStorage {
         }
     }
 
+    /// Returns `false` if a writer elsewhere could recycle a file that is open here. Copied records stay intact then,
+    /// and further reads fail their checksums.
+    fn may_map(&self) -> bool {
+        !self.file_system().is_remote() || matches!(*self.lock_state.lock(), LockState::Held(_))
+    }
+
     fn create_file(&self, name: &str) -> io::Result<File> {
         self.check_lock()?;
         let file = self.directory.create_file(name)?;
@@ -138,7 +144,7 @@ impl Storage for DiskStorage {
             super::check_not_hard_linked(platform::links(&file)?)?;
         }
         // The file may have holes, so writing through a mapping could run out of space.
-        Ok(Arc::new(DiskFile::new(file, Arc::clone(&self.directory), false)))
+        Ok(Arc::new(DiskFile::new(file, Arc::clone(&self.directory), false).with_mmap_reads(self.may_map())))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
