@@ -46,7 +46,7 @@ pub struct Config {
     /// The approximate number of bytes between the checkpoints of a log directory. Buffered writes wait for
     /// the disk once twice this amount is unsynced. Defaults to 32 MiB.
     pub checkpoint_bytes: u64,
-    /// Reuses the files of purged segments, which lowers the latency of syncs. It is disabled by default.
+    /// Lets a busy, durable log reuse the files of purged segments, which makes syncs faster. It is enabled by default.
     pub recycle: bool,
     /// Determines how the files of a log directory are accessed. Defaults to `positioned`.
     pub read_mode: ReadMode,
@@ -224,7 +224,7 @@ impl Default for Config {
             allow_single_node: false,
             durability: Durability::Sync,
             checkpoint_bytes: 32 << 20,
-            recycle: false,
+            recycle: true,
             read_mode: ReadMode::Positioned,
             verbose: false,
             log_format: LogFormat::Text,

@@ -45,8 +45,8 @@ pub enum ReadMode {
     /// process with `SIGBUS`. Purges and maintenance read no segment through a map. Overwriting a file changes the
     /// records that have been read from it; see [`DiskStorage`](crate::storage::DiskStorage#mapped-files).
     ///
-    /// Files that cannot be mapped, which includes all files on Windows, are accessed as in
-    /// [`Positioned`](Self::Positioned).
+    /// Files that cannot be mapped safely are accessed as in [`Positioned`](Self::Positioned). These include all files
+    /// on Windows, and those of a read-only log on a network or FUSE file system.
     #[default]
     Mapped,
     /// Reads with `pread` and writes with `pwrite`. The log never accesses a mapped file, so it cannot raise
@@ -126,7 +126,7 @@ impl Default for Options {
             queue_bytes: 64 << 20,
             witness_delay: Duration::from_millis(50),
             maintenance: Maintenance::Threads,
-            recycle: false,
+            recycle: true,
             retention_up_to_cursors: Retention::default(),
             retention_past_cursors: Retention::default(),
             compaction: Some(CompactOptions::new().min_garbage_ratio(0.5).min_garbage_bytes(1 << 20)),
@@ -228,21 +228,16 @@ impl Options {
         self
     }
 
-    /// Sets whether the files of freed segments are reused for new segments. Defaults to `false`.
+    /// Sets whether the files of freed segments may be reused for new segments. Defaults to `true`.
     ///
-    /// Under [`Durability::Sync`], the log zero-fills new files ahead of small commits and during pauses
-    /// between commits. Recycled files need no zero-filling, so each byte is written only once. The option
-    /// has no effect in the buffered mode.
+    /// Overwriting a file takes less time and fewer writes to the device than filling a new one. A log does so under
+    /// [`Durability::Sync`] on ext4, XFS, F2FS and tmpfs, while it writes at least about a segment a minute. It then
+    /// keeps up to four free files, but no more than it has segments. A file is reused only if it has no other hard
+    /// links and no process has it open through this library.
     ///
-    /// The log keeps up to four free files, but fewer than its segment count. Purged and deleted records
-    /// remain in a recycled file until they are overwritten, so leave this disabled if they must be erased
-    /// promptly.
-    ///
-    /// A file is reused only if it has no other hard links and no process has it open through this library.
-    /// If another tool copies a file while it is being recycled, the copy may mix old and new data and is
-    /// then detected as corrupt. Recycling requires ext4, XFS, F2FS or tmpfs, and the directory must not be
-    /// shared with readers over a network or in a virtual machine. On Windows, opening a directory with this
-    /// option fails.
+    /// Purged records remain in such a file until they are overwritten, the writes slow down, or the log is
+    /// [compacted](crate::Log::compact) or closed. Turn recycling off if they must disappear with their segment, or if
+    /// other programs or machines read the files of the open log.
     #[must_use]
     pub fn recycle(mut self, recycle: bool) -> Self {
         self.recycle = recycle;
@@ -315,14 +310,6 @@ impl Options {
 
     pub(crate) fn recycles(&self) -> bool {
         self.recycle && self.durability == Durability::Sync
-    }
-
-    /// Rejects the options that a directory on this operating system cannot support.
-    pub(crate) fn validate_for_directory(&self) -> Result<()> {
-        if cfg!(windows) && self.recycle {
-            return Err(Error::Invalid("recycle is not supported on Windows; disable it".to_owned()));
-        }
-        Ok(())
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

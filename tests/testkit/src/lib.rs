@@ -66,9 +66,6 @@ pub fn thinned<I: IntoIterator>(cases: I, stride: usize) -> impl Iterator<Item =
 /// timeout for mutation tests.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Whether a log in a directory accepts `Options::recycle`, which Windows refuses.
-pub const CAN_RECYCLE: bool = cfg!(unix);
-
 /// Polls until `condition` holds. Panics after [`TIMEOUT`].
 #[track_caller]
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {

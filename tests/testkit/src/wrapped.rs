@@ -9,7 +9,7 @@ use parking_lot::{Condvar, Mutex};
 use stratalog::Result;
 use stratalog::storage::{Access, DirectoryEntry, Mapping, MemoryStorage, Storage, StorageFile, StorageLock};
 
-/// Callbacks that run around storage calls. The operations are `list`, `create`, `open`, `rename`, `remove`,
+/// Callbacks that run around storage calls. The operations are `list`, `create`, `open`, `rename`, `reuse`, `remove`,
 /// `sync directory`, `write`, `set_len`, `sync`, `flush_range START..END`, `start_writeback` and `map`.
 pub trait Hooks: Send + Sync {
     /// Runs before the call. An error fails the call without performing it, except that half of a write is
@@ -138,6 +138,10 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> Storage for WrappedStorage<H, S> {
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.perform("rename", from, &|| self.inner.rename(from, to))
+    }
+    fn reuse(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
+        let file = self.run("reuse", from, || self.inner.reuse(from, to))?;
+        Ok(file.map(|file| self.file(to, file)))
     }
     fn remove(&self, name: &str) -> io::Result<()> {
         self.perform("remove", name, &|| self.inner.remove(name))

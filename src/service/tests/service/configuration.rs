@@ -88,7 +88,7 @@ fn invalid_settings_are_explained() {
         ("listen = \"here\"", "listen"),
         ("status_listen = \"127.0.0.1\"", "expected an IP address and a port"),
         ("directory = \"\"", "directory must not be empty"),
-        ("recycle = true\ndurability = \"buffered\"", "recycle requires"),
+        ("recycle = false\nbackend = \"postgres://db/log\"", "recycle requires"),
         ("read_mode = \"mapped\"\nbackend = \"postgres://db/log\"", "read_mode requires"),
         ("durability = \"buffered\"\nbackend = \"postgres://db/log\"", "durability requires"),
         ("checkpoint_bytes = 1", "expected 65536 to"),

@@ -22,7 +22,6 @@ const COLLECTIONS: u64 = 4;
 const CONFIG: &str = r#"
 directory = "volume/log"
 token_file = "tokens"
-recycle = true
 retention.up_to_cursors = { max_age_seconds = 600, max_log_bytes = 200_000_000 }
 "#;
 

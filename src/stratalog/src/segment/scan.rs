@@ -337,10 +337,15 @@ impl<'a> Scanner<'a> {
                 continue;
             }
             let remaining = self.size - position;
-            let bytes = self.bytes(position, FRAME_HEADER_BYTES as u64)?;
-            if FrameHeader::is_plausible(bytes)
-                && let Ok(header) = FrameHeader::peek(bytes, remaining)
-                && accept(&header)
+            let rest_of_page = PAGE_BYTES - position % PAGE_BYTES;
+            // The last header that starts in this page ends in the next one.
+            let bytes = self.bytes(position, rest_of_page - ALIGNMENT + FRAME_HEADER_BYTES as u64)?;
+            let Some((offset, header)) = FrameHeader::find(bytes, remaining) else {
+                position += rest_of_page;
+                continue;
+            };
+            position += offset;
+            if accept(&header)
                 // After a failed read, the full check decides.
                 && checksums.may_be_valid(position, &header).unwrap_or(true)
                 && let Ok(header) = check(self, position)?

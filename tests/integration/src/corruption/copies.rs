@@ -29,7 +29,7 @@ fn close(log: Log) -> Vec<Record> {
 
 #[test]
 fn hard_linked_copy_of_closed_log_is_independent() {
-    for recycle in [false, testkit::CAN_RECYCLE] {
+    for recycle in [false, true] {
         let root = tempfile::tempdir().unwrap();
         let original = root.path().join("log");
         let copy = root.path().join("copy");
@@ -77,7 +77,7 @@ fn truncating_torn_tail_in_copy_leaves_original_unchanged() {
 /// A writer in the copy must not reuse files that the original's writer has open.
 #[test]
 fn hard_linked_copy_of_open_log_is_independent() {
-    for recycle in [false, testkit::CAN_RECYCLE] {
+    for recycle in [false, true] {
         for copied_at in testkit::thinned([1, 10, 25, 40, 55], 3) {
             let root = tempfile::tempdir().unwrap();
             let original = root.path().join("log");

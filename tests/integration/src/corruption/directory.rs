@@ -10,7 +10,7 @@ use std::{fs, thread};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Durability, Error, Log, Options, Record};
-use testkit::{CAN_RECYCLE, StopOnDrop, files, remove_directory};
+use testkit::{StopOnDrop, files, remove_directory};
 
 use super::support::{append, assert_clean, fill, options, read_all, stream};
 
@@ -200,7 +200,7 @@ fn run_rounds(round: impl Fn(&Path, &Log, u64)) {
     for n in 0..rounds() {
         for durability in [Durability::Sync, Durability::Buffered(None)] {
             let root = tempfile::tempdir().unwrap();
-            let options = options().durability(durability).recycle(CAN_RECYCLE && n % 2 == 1);
+            let options = options().durability(durability).recycle(n % 2 == 1);
             let log = options.open(root.path().join("log")).unwrap();
             round(root.path(), &log, fastrand::u64(1..=400));
         }

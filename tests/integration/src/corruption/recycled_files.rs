@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use stratalog::check::InspectItem;
-use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Batch, Log, Maintenance, Options, Record, SeqId, StreamId};
 use testkit::{inspect, is_recycled, sized};
 
@@ -90,6 +90,25 @@ fn bit_flip_in_last_commit_is_quarantined(sweep: &Sweep) {
     }
 }
 sweep_tests!(bit_flip_in_last_commit_is_quarantined, 7);
+
+#[test]
+fn frames_after_a_lost_one_of_their_group_are_quarantined() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let queue = log.stream("queue");
+    (0..4).for_each(|_| _ = queue.purge(queue.append([[1; 40_000]]).unwrap().first_seq_id).unwrap());
+    let _pending = [(); 3].map(|()| queue.submit([[2; LEN]]).unwrap());
+    log.sync().unwrap();
+    let crashed = storage.copy().unwrap();
+    let last = segments(&crashed).pop().unwrap();
+    assert!(is_recycled(&crashed, &last));
+    let frames = frames_in(&crashed, &last);
+    let [lost, _, end] = frames.last_chunk().unwrap();
+    crashed.open(&last, Access::Write).unwrap().write_at(&[0; 64], lost.start).unwrap();
+
+    let torn = open(&crashed).unwrap().recovery().torn_tail.clone().unwrap();
+    assert_eq!((torn.position, torn.bytes), (lost.start, end.end - lost.start));
+}
 
 #[test]
 fn corruption_before_intact_frames_is_repaired() {

@@ -117,8 +117,8 @@ fn failed_write_in_freed_segment_is_ignored() {
         let storage = HookedStorage::around(Arc::new(disk.clone()), no_hook(), Arc::new(after));
         let options =
             Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller).durability(durability);
-        // Compaction would sync the directory, after which the freed segment could not reappear.
-        let log = options.compact_in_background(None).open_storage(Arc::new(storage)).unwrap();
+        // Compaction or recycling would sync the directory, after which the freed segment could not reappear.
+        let log = options.compact_in_background(None).recycle(false).open_storage(Arc::new(storage)).unwrap();
         log.stream(stream(1)).append(batch(0, 3, 300)).unwrap();
         log.sync().unwrap();
         let first = segments(&disk).pop().unwrap();

@@ -44,7 +44,7 @@ fn collections_on_disk(storage: &dyn Storage) -> Vec<u128> {
 
 #[test]
 fn deleted_collections_are_erased() {
-    for recycle in [false, testkit::CAN_RECYCLE] {
+    for recycle in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let segment_bytes = 256 << 10;
         let options =

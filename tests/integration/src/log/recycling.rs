@@ -16,7 +16,7 @@ use testkit::{
 const RECORD_BYTES: usize = 2_000;
 
 fn options() -> Options {
-    small_options().recycle(true).maintenance(Maintenance::Caller)
+    small_options().maintenance(Maintenance::Caller)
 }
 
 /// Appends payload `n` at log offset `n` for each `n` in `range`.
@@ -56,7 +56,7 @@ fn assert_files_are_reused(storage: impl Storage + Clone + 'static) {
         log.stream(stream(1)).purge(SeqId(up_to.0 - 75)).unwrap();
         let remaining = log.stats().segments;
         assert!(remaining < files);
-        assert!(pool_size(&log) > 0 && pool_size(&log) < remaining, "round {round}");
+        assert!(pool_size(&log) > 0 && pool_size(&log) <= remaining, "round {round}");
         next += 150;
     }
     append_range(&log, next..next + 150).unwrap();
@@ -93,7 +93,6 @@ fn freed_segments_are_reused_on_disk() {
 }
 
 #[test]
-#[cfg_attr(windows, ignore = "Windows refuses recycling")]
 fn referenced_records_never_change() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
@@ -175,7 +174,6 @@ fn follower_records_never_change() {
 
 /// Backups hard-link sealed segments and rely on them being immutable.
 #[test]
-#[cfg_attr(windows, ignore = "Windows refuses recycling")]
 fn hard_linked_file_is_not_reused() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("log");
@@ -210,7 +208,7 @@ fn freed_segments_are_removed_when_recycling_is_off() {
     log.run_maintenance().unwrap();
     append_range(&log, 200..240).unwrap();
     let image = original.after_kill();
-    for options in [small_options(), options().durability(Durability::Buffered(None))] {
+    for options in [options().recycle(false), options().durability(Durability::Buffered(None))] {
         let storage = image.after_kill();
         let log = open(&options.maintenance(Maintenance::Caller), &storage);
         let before = reused_segments(&storage);
@@ -224,7 +222,7 @@ fn freed_segments_are_removed_when_recycling_is_off() {
 }
 
 #[test]
-fn purging_everything_empties_pool() {
+fn emptied_log_keeps_one_file_until_it_is_closed() {
     let storage = SimulatedStorage::new(1);
     let log = open(&options(), &storage);
     let up_to = append_range(&log, 1..400).unwrap();
@@ -232,7 +230,47 @@ fn purging_everything_empties_pool() {
     assert!((1..=4).contains(&pool_size(&log)));
     log.stream(stream(1)).purge(up_to).unwrap();
     assert_eq!(log.stats().segments, 1);
+    assert_eq!(pool_size(&log), 1);
+    log.close().unwrap();
+    assert!(storage.list().unwrap().iter().all(|entry| !entry.name.ends_with(".free")));
+}
+
+#[test]
+fn queue_behind_a_prompt_consumer_overwrites_its_files() {
+    let storage = SimulatedStorage::new(1);
+    let log = open(&options().compact_in_background(None), &storage);
+    for n in 1..400 {
+        log.stream(stream(1)).purge(append_range(&log, n..n + 1).unwrap()).unwrap();
+        assert!(n < 150 || reused_segments(&storage) == log.stats().segments, "record {n}");
+    }
+}
+
+#[test]
+fn purge_on_a_nearly_full_volume_keeps_no_file() {
+    let storage = SimulatedStorage::new(1);
+    storage.set_capacity(Some(4 << 20));
+    let log = open(&options(), &storage);
+    let up_to = append_range(&log, 1..200).unwrap();
+    storage.create("ballast", storage.space().unwrap().available_bytes - (128 << 10)).unwrap();
+    let segments = log.stats().segments;
+    log.stream(stream(1)).purge(SeqId(up_to.0 - 150)).unwrap();
+    assert!(log.stats().segments < segments);
     assert_eq!(pool_size(&log), 0);
+}
+
+/// Any counter in an old payload can have the value of a current SeqId.
+#[test]
+fn stale_payload_is_not_taken_for_a_torn_tail() {
+    let storage = SimulatedStorage::new(1);
+    let log = open(&options().compact_in_background(None), &storage);
+    for n in 0..400 {
+        let counters = (log.committed().0 + 170).to_le_bytes().repeat(200 + n % 97);
+        let appended = log.stream("queue").append([counters]).unwrap();
+        log.stream("queue").purge(appended.first_seq_id).unwrap();
+        log.run_maintenance().unwrap();
+        assert_eq!(open(&options(), &storage.after_kill()).recovery().torn_tail, None, "record {n}");
+    }
+    assert!(reused_segments(&storage) > 0);
 }
 
 #[test]

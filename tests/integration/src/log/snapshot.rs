@@ -11,8 +11,8 @@ use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
-    CAN_RECYCLE, StopOnDrop, batch, buffered_options, idempotent, manual_options, open, read_all,
-    read_stream, sized, small_options, stream, with_options,
+    StopOnDrop, batch, buffered_options, idempotent, manual_options, open, read_all, read_stream, sized,
+    small_options, stream, with_options,
 };
 
 #[track_caller]
@@ -170,14 +170,14 @@ fn snapshot_under_load(options: &Options, read_only: bool) {
 #[test]
 fn writer_snapshot_is_consistent_under_load() {
     snapshot_under_load(&small_options(), false);
-    snapshot_under_load(&small_options().recycle(CAN_RECYCLE), false);
+    snapshot_under_load(&small_options().recycle(false), false);
     snapshot_under_load(&buffered_options(), false);
 }
 
 #[test]
 fn follower_snapshot_is_consistent_under_load() {
     snapshot_under_load(&small_options(), true);
-    snapshot_under_load(&small_options().recycle(CAN_RECYCLE), true);
+    snapshot_under_load(&small_options().recycle(false), true);
     snapshot_under_load(&buffered_options(), true);
 }
 

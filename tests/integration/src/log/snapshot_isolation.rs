@@ -43,7 +43,7 @@ impl Snapshot {
 }
 
 fn options() -> [Options; 3] {
-    [small_options(), small_options().recycle(true), buffered_options()]
+    [small_options(), small_options().recycle(false), buffered_options()]
 }
 
 #[test]

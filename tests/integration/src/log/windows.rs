@@ -79,13 +79,6 @@ fn log_never_changes_directory_that_took_its_path() {
 }
 
 #[test]
-fn recycling_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let error = Options::new().recycle(true).open(dir.path()).unwrap_err();
-    assert!(matches!(&error, Error::Invalid(text) if text.contains("recycle")), "{error}");
-}
-
-#[test]
 fn snapshot_is_not_replaced_and_avoids_reserved_names() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");

@@ -8,10 +8,11 @@
 //! 4. A header with a new salt is written and synced.
 //! 5. The file is renamed to its new segment name, and the directory is synced before any frame is written.
 //!
-//! After a crash at any step, recovery deletes the `.free` file, adopts or replaces the spare, or finds an
+//! After a crash at any step, recovery deletes the `.free` file or the spare, or finds an
 //! empty segment. Old frames remain in the file until they are overwritten, but they are no longer valid,
 //! because a frame's checksum is seeded with the salt and the frame's position.
 
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
@@ -103,12 +104,17 @@ impl SegmentAllocator {
         self.recycled.truncate(storage, 0) || had_spare
     }
 
-    /// Deletes the spare if it is a recycled file, because it may still contain purged records.
-    pub(crate) fn remove_recycled(&self, storage: &dyn Storage) -> Result<()> {
+    /// Replaces a recycled spare with a new file, because it may still contain purged records.
+    pub(crate) fn erase_spare(&self, storage: &dyn Storage) -> Result<()> {
         let mut slot = self.spare.lock();
-        if slot.as_ref().is_some_and(|spare| spare.recycled) {
-            file_ops::remove(storage, SPARE)?;
-            *slot = None;
+        if self.stopped.load(Ordering::Relaxed) || slot.as_ref().is_some_and(|spare| !spare.is_recycled()) {
+            return Ok(());
+        }
+        // A failed roll leaves the file behind although the slot is empty.
+        file_ops::remove(storage, SPARE)?;
+        if let Some(capacity) = slot.take().map(|spare| spare.capacity) {
+            // Without a spare, the next roll allocates its own file and reports any error.
+            *slot = self.create_spare(storage, capacity).ok();
         }
         Ok(())
     }
@@ -147,7 +153,9 @@ impl SegmentAllocator {
 
     /// Deletes the recycled files and shrinks the spare, which is kept for the next session.
     pub(crate) fn close(&self, storage: &dyn Storage, segments: &[Arc<Segment>], options: &Options) {
-        self.recycled.truncate(storage, 0);
+        self.recycled.pause(storage);
+        // The next session deletes a recycled spare that remains.
+        let _ = self.erase_spare(storage);
         if let Some(spare) = self.spare.lock().take()
             && shrink_spare(storage, spare, segments, options).is_none()
         {
@@ -165,7 +173,7 @@ impl SegmentAllocator {
             Err(error) if is_allocation_failure(&error) && self.recycled.truncate(storage, 0) => create(),
             result => result,
         }?;
-        Ok(SpareFile { file, capacity, recycled: false })
+        Ok(SpareFile { file, capacity, written_bytes: 0 })
     }
 }
 
@@ -174,11 +182,16 @@ impl SegmentAllocator {
 pub(crate) struct SpareFile {
     pub(crate) file: Arc<dyn StorageFile>,
     pub(crate) capacity: u64,
-    /// Whether the file contains stale data from a freed segment instead of zeros.
-    pub(crate) recycled: bool,
+    /// How much of the file its previous segment has used, or 0 if the file is new.
+    pub(crate) written_bytes: u64,
 }
 
 impl SpareFile {
+    /// Returns whether the file contains stale data from a freed segment instead of zeros.
+    pub(crate) fn is_recycled(&self) -> bool {
+        self.written_bytes > 0
+    }
+
     /// Shrinks the file to at most `capacity` bytes. Errors are ignored, because they only waste space.
     pub(crate) fn truncate(self, capacity: u64) -> SpareFile {
         let truncated = capacity < self.capacity && self.file.set_len(capacity).is_ok();
@@ -186,7 +199,7 @@ impl SpareFile {
     }
 }
 
-/// Returns the spare left by an earlier session, or deletes it if it is unusable.
+/// Returns the spare left by an earlier session, or deletes it if it is unusable or may contain purged records.
 pub(crate) fn adopt_spare(
     storage: &dyn Storage,
     options: &Options,
@@ -211,8 +224,8 @@ fn reopen_spare(storage: &dyn Storage, options: &Options) -> Option<SpareFile> {
     let mut header = [0; SEGMENT_HEADER_BYTES];
     read_full(file.as_ref(), &mut header, 0).ok()?;
     // A segment's header is durable before its file can be recycled, so a zeroed header means a new file.
-    let recycled = header.iter().any(|byte| *byte != 0);
-    (options.recycles() || !recycled).then_some(SpareFile { file, capacity, recycled })
+    let is_new = header.iter().all(|byte| *byte == 0);
+    is_new.then_some(SpareFile { file, capacity, written_bytes: 0 })
 }
 
 /// Limits the spare to the size of the data in the recent segments, so that a small log does not keep a large
@@ -320,7 +333,9 @@ pub(crate) fn is_allocation_failure(error: &Error) -> bool {
 /// A pool of files from freed segments. Recovery deletes any that are left behind.
 #[derive(Debug)]
 pub(crate) struct RecycledFiles {
-    files: OrderedMutex<Vec<(String, SpareFile)>>,
+    files: OrderedMutex<VecDeque<(String, SpareFile)>>,
+    /// Set while the log writes too little to overwrite a file soon.
+    is_paused: AtomicBool,
     /// The number of running compactions. They must erase all purged records, so they suspend recycling.
     suspended: AtomicU32,
 }
@@ -337,7 +352,8 @@ impl Drop for SuspendGuard<'_> {
 impl Default for RecycledFiles {
     fn default() -> Self {
         RecycledFiles {
-            files: OrderedMutex::new(lock_order::RECYCLED, Vec::new()),
+            files: OrderedMutex::new(lock_order::RECYCLED, VecDeque::new()),
+            is_paused: AtomicBool::new(false),
             suspended: AtomicU32::new(0),
         }
     }
@@ -345,10 +361,9 @@ impl Default for RecycledFiles {
 
 /// Returns the maximum pool size for a log with the given number of segments.
 ///
-/// Keeping fewer files than segments limits the log to twice its live size, and lets a fully purged log
-/// release all of its space.
+/// Behind a consumer that keeps up, a log has only its active segment, and needs one file to take turns with.
 pub(crate) fn recycle_limit(segments: usize) -> usize {
-    MAX_RECYCLED_FILES.min(segments.saturating_sub(1))
+    MAX_RECYCLED_FILES.min(segments)
 }
 
 impl RecycledFiles {
@@ -357,6 +372,20 @@ impl RecycledFiles {
         self.suspended.fetch_add(1, Ordering::SeqCst);
         self.truncate(storage, 0);
         SuspendGuard(&self.suspended)
+    }
+
+    /// Deletes all pooled files, and accepts none until [`resume`](Self::resume) is called.
+    pub(crate) fn pause(&self, storage: &dyn Storage) {
+        self.is_paused.store(true, Ordering::SeqCst);
+        self.truncate(storage, 0);
+    }
+
+    pub(crate) fn resume(&self) {
+        self.is_paused.store(false, Ordering::SeqCst);
+    }
+
+    fn accepts_files(&self) -> bool {
+        !self.is_paused.load(Ordering::SeqCst) && self.suspended.load(Ordering::SeqCst) == 0
     }
 
     /// Moves a segment's file into the pool if it is `capacity` bytes long and the pool has fewer than `max`
@@ -371,9 +400,10 @@ impl RecycledFiles {
         capacity: u64,
         max: usize,
     ) -> Result<bool> {
-        if self.files.lock().len() >= max {
+        if !self.accepts_files() || self.files.lock().len() >= max {
             return Ok(false);
         }
+        let written_bytes = segment.end().map_or(capacity, |end| end.position);
         // A reader may still hold the segment. `Storage::reuse` detects all other users of the file.
         if Arc::get_mut(segment).is_none_or(|segment| !segment.prepare_for_recycling(capacity)) {
             return Ok(false);
@@ -387,11 +417,11 @@ impl RecycledFiles {
         // The file must not be modified until the rename is durable.
         let durable = fits && storage.sync_directory().is_ok();
         let mut files = self.files.lock();
-        if durable && self.suspended.load(Ordering::SeqCst) == 0 {
-            files.push((free_name, SpareFile { file, capacity, recycled: true }));
+        if durable && self.accepts_files() {
+            files.push_back((free_name, SpareFile { file, capacity, written_bytes }));
         } else {
             drop(files);
-            storage.remove(&free_name).map_err(|e| Error::io("remove", &free_name, e))?;
+            file_ops::remove(storage, &free_name)?;
         }
         Ok(true)
     }
@@ -408,9 +438,9 @@ impl RecycledFiles {
         true
     }
 
-    /// Takes the most recently added file, whose pages may still be cached, and renames it to [`SPARE`].
+    /// Takes the oldest file, so that none keeps its purged records for long, and renames it to [`SPARE`].
     pub(crate) fn take(&self, storage: &dyn Storage, capacity: u64) -> Option<SpareFile> {
-        let (name, spare) = self.files.lock().pop_if(|(_, spare)| spare.capacity >= capacity)?;
+        let (name, spare) = self.files.lock().pop_front_if(|(_, spare)| spare.capacity >= capacity)?;
         storage.rename(&name, SPARE).is_ok().then_some(spare)
     }
 }

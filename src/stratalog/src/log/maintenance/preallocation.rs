@@ -42,6 +42,18 @@ pub(crate) fn prepare_spare(store: &SegmentStore, appender: &Appender) -> Result
     Ok(())
 }
 
+/// Lets a log that writes `recent_bytes` per [`RATE_PERIOD`] recycle files only if it will soon overwrite them.
+/// Otherwise, this erases the purged records that they contain.
+pub(crate) fn pace_recycling(store: &SegmentStore, appender: &Appender, recent_bytes: u64) -> Result<()> {
+    if recent_bytes.saturating_mul(PERIODS_AHEAD) >= store.reserve.segment_bytes() {
+        store.allocator.recycled.resume();
+        return Ok(());
+    }
+    store.allocator.recycled.pause(store.storage());
+    store.allocator.erase_spare(store.storage())?;
+    idle::truncate_stale(appender)
+}
+
 /// Gives back the space that a log does not need if it writes `recent_bytes` per [`RATE_PERIOD`].
 pub(crate) fn release_space(store: &SegmentStore, appender: &Appender, recent_bytes: u64) -> Result<()> {
     let segment_bytes = store.reserve.segment_bytes();
@@ -63,7 +75,6 @@ pub(crate) fn release_space(store: &SegmentStore, appender: &Appender, recent_by
     let needed = sizes().fold(allowance, u64::max);
     let mut slot = store.allocator.lock_spare();
     appender.check_running()?;
-    store.allocator.recycled.truncate(store.storage(), 0);
     if needed <= MAX_COPY_BYTES {
         store.allocator.discard(&mut slot, store.storage());
     }

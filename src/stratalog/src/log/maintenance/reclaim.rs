@@ -229,8 +229,9 @@ impl Reclaimer {
     /// No directory sync is needed, because recovery deletes a freed file that reappears after a power loss.
     fn remove_files(&self, pending: &mut Vec<Arc<Segment>>) -> Result<()> {
         let mut result = Ok(());
-        let max_recycled =
-            if self.options.recycles() { recycle_limit(self.store.segments().len()) } else { 0 };
+        // On a nearly full volume, a purge has to give its space back.
+        let may_recycle = self.options.recycles() && !self.is_urgent();
+        let max_recycled = if may_recycle { recycle_limit(self.store.segments().len()) } else { 0 };
         let recycled = &self.store.allocator.recycled;
         pending.retain_mut(|segment| {
             let removal = match recycled.try_recycle(
@@ -245,7 +246,7 @@ impl Reclaimer {
             result = std::mem::replace(&mut result, Ok(())).and(removal.clone());
             removal.is_err()
         });
-        recycled.truncate(self.store.storage(), recycle_limit(self.store.segments().len()));
+        recycled.truncate(self.store.storage(), max_recycled);
         result
     }
 }

@@ -403,18 +403,26 @@ pub(crate) fn look_ahead(
     header: &SegmentHeader,
     later: impl Iterator<Item = Result<LaterSegment>>,
 ) -> Result<Lookahead> {
-    let find_witness = |scanner: &mut Scanner<'_>, from| {
-        let frame = scanner.next_frame(from, |frame| frame.durable_upto >= expected_seq)?;
-        Ok::<_, Error>(frame.map(|(position, _)| position))
-    };
+    let is_witness = |frame: &FrameHeader| frame.durable_upto >= expected_seq;
     let unreadable = |scanner: &Scanner<'_>, from| match scanner.find_unreadable(from..u64::MAX) {
         Some(Error::Corrupt(corruption)) => Some(Witness::Unreadable { file: corruption.file }),
         _ => None,
     };
-    let frame = find_witness(scanner, position + ALIGNMENT)?.map(|position| Witness::Frame { position });
+    let mut may_have_later_frames = false;
+    let frame = scanner.next_frame(position + ALIGNMENT, |frame| {
+        may_have_later_frames |= frame.first_seq >= expected_seq;
+        is_witness(frame)
+    })?;
+    let frame = frame.map(|(position, _)| Witness::Frame { position });
     let mut witness = frame.or_else(|| unreadable(scanner, position));
-    let written_bytes =
-        if witness.is_none() { scanner.torn_tail_bytes(position, expected_seq, header)? } else { 0 };
+    let written_bytes = if witness.is_some() {
+        0
+    } else if header.recycled && !may_have_later_frames {
+        // A second search of the stale data would find nothing.
+        scanner.partial_frame_bytes(position, expected_seq, header)?
+    } else {
+        scanner.torn_tail_bytes(position, expected_seq, header)?
+    };
     let bad_blocks = scanner.bad_blocks();
     for segment in later {
         if witness.is_some() {
@@ -428,8 +436,9 @@ pub(crate) fn look_ahead(
                 if header.witnessed() >= expected_seq {
                     Some(Witness::LaterHeader { file: name.clone() })
                 } else {
-                    let frame = find_witness(&mut scanner, DATA_START)?;
-                    let frame = frame.map(|position| Witness::LaterFrame { file: name.clone(), position });
+                    let frame = scanner.next_frame(DATA_START, is_witness)?;
+                    let frame =
+                        frame.map(|(position, _)| Witness::LaterFrame { file: name.clone(), position });
                     frame.or_else(|| unreadable(&scanner, DATA_START))
                 }
             }

@@ -9,6 +9,7 @@ pub(crate) mod group_delay;
 pub(crate) mod idle;
 mod pauses;
 pub(crate) mod staging;
+mod stale;
 mod unreported;
 mod waiting;
 pub(crate) mod writer;

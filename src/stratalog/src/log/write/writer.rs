@@ -16,10 +16,12 @@ use crate::format::DATA_START;
 use crate::format::control::Control;
 use crate::format::frame::FrameHeader;
 use crate::format::segment_header::SegmentHeader;
+use crate::log::files::allocator::SpareFile;
 use crate::log::files::{SegmentStore, WRITEBACK_BYTES};
 use crate::log::metadata::Metadata;
 use crate::log::notify::Signals;
 use crate::log::write::staging::{CommitGroup, FrameStamp, SegmentRoll};
+use crate::log::write::stale::StaleData;
 use crate::options::{Durability, ReadMode};
 use crate::segment::names::{self, SPARE};
 use crate::segment::{OpenSegment, Segment};
@@ -45,7 +47,7 @@ const LARGE_GROUP_BYTES: usize = 64 << 10;
 const MIN_IDLE_FILL_BYTES: u64 = 64 << 10;
 
 /// Zero-fills end at a multiple of this size, to align with file system blocks.
-const BLOCK_BYTES: u64 = 4 << 10;
+pub(super) const BLOCK_BYTES: u64 = 4 << 10;
 
 /// The source of zero-fills. Filling in one call lets the page cache use large folios, which are faster.
 static ZEROS: [u8; MAX_FILL_BYTES] = [0; MAX_FILL_BYTES];
@@ -180,6 +182,8 @@ impl GroupWriter {
         };
         let sync = self.syncs_each_group;
         let result = if sync {
+            let end = active.position + part.len() as u64;
+            active.stale.clear_for(active.file.as_ref(), end).map_err(|e| self.roll_back_write(active, e))?;
             let rest = self.write_early(active, part)?;
             active.write_before_sync(rest, part.len())
         } else {
@@ -303,6 +307,10 @@ impl GroupWriter {
         let store = &*self.store;
         let storage = self.store.storage();
         let name = names::segment(roll.base);
+        if let Some(finished) = active {
+            // Once the next segment exists, snapshots may link this file. After an error, compaction erases the data.
+            let _ = finished.stale.erase(finished.file.as_ref());
+        }
         self.limit_unsynced()?;
         let replace_guard = store.unsynced.begin_replace(roll.base);
         // Hold the slot until the rename, so that no other file takes the spare's name in the meantime.
@@ -316,7 +324,7 @@ impl GroupWriter {
             }
         };
         let spare = store.context.retry_on_fd_limit(allocate).map_err(recoverable)?;
-        let file = spare.file;
+        let file = Arc::clone(&spare.file);
         let header = SegmentHeader {
             log_id: store.context.writer_log_id(),
             base: roll.base,
@@ -325,7 +333,7 @@ impl GroupWriter {
             salt: roll.salt,
             rewritten: false,
             compacted: false,
-            recycled: spare.recycled,
+            recycled: spare.is_recycled(),
             end: 0,
         };
         file.write_at(&header.encode(), 0).map_err(|e| recoverable(Error::io("write", SPARE, e)))?;
@@ -342,22 +350,27 @@ impl GroupWriter {
         storage.sync_directory().map_err(|e| fatal("sync directory", &storage.name(), e))?;
         self.counters.record_syncs(2);
 
-        let (segment, open) = Segment::open_active(&store.context, roll.base, &file).map_err(recoverable)?;
+        let mut stale = StaleData::of(&spare);
+        let (segment, open) = Segment::open_active(&store.context, roll.base, &file).map_err(|error| {
+            // Compaction would not find this file.
+            let _ = stale.erase(file.as_ref());
+            recoverable(error)
+        })?;
         let segment = Arc::new(segment);
         if !self.syncs_each_group {
             store.unsynced.push(Arc::clone(&segment), Arc::clone(&file));
         }
         store.segments.push(Arc::clone(&segment));
-        // Nearly all blocks of a recycled file have been written before.
-        let zero_filler = if spare.recycled {
-            ZeroFiller::DISABLED
-        } else {
-            ZeroFiller::new(file.as_ref(), spare.capacity)
-        };
-        let may_map = store.context.read_mode == ReadMode::Mapped;
-        let position = DATA_START;
-        let checked_upto = store.unsynced.unit_bytes();
-        *active = Some(ActiveSegment { segment, open, file, position, checked_upto, zero_filler, may_map });
+        *active = Some(ActiveSegment {
+            segment,
+            open,
+            file,
+            position: DATA_START,
+            checked_upto: store.unsynced.unit_bytes(),
+            zero_filler: ZeroFiller::new(&spare),
+            stale,
+            may_map: store.context.read_mode == ReadMode::Mapped,
+        });
         if !roll.control_only {
             store.reserve.grow(spare.capacity);
         }
@@ -403,6 +416,7 @@ pub(crate) struct ActiveSegment {
     /// Buffered writes beyond this position must check the amount of unsynced data first.
     pub(crate) checked_upto: u64,
     pub(crate) zero_filler: ZeroFiller,
+    pub(super) stale: StaleData,
     /// Whether writes may go through a memory map.
     may_map: bool,
 }
@@ -440,7 +454,9 @@ impl ActiveSegment {
     /// Releases the preallocated space beyond `capacity`, which must not precede the position.
     pub(crate) fn truncate(&mut self, capacity: u64) -> Result<()> {
         self.zero_filler.capacity = self.zero_filler.capacity.min(capacity);
-        self.file.set_len(capacity).map_err(|e| Error::io("truncate", self.segment.name(), e))
+        self.file.set_len(capacity).map_err(|e| Error::io("truncate", self.segment.name(), e))?;
+        self.stale.truncate(capacity);
+        Ok(())
     }
 
     /// Returns the unwritten bytes that the next group would reach if it were as large as the last one.
@@ -490,9 +506,13 @@ impl ZeroFiller {
     /// A filler that writes nothing, for files that would not benefit.
     const DISABLED: ZeroFiller = ZeroFiller { filled_upto: u64::MAX, ..ZeroFiller::with_capacity(0) };
 
-    /// Creates a filler for a newly allocated file of `capacity` bytes.
-    pub(crate) fn new(file: &dyn StorageFile, capacity: u64) -> ZeroFiller {
-        if file.needs_zero_fill() { ZeroFiller::with_capacity(capacity) } else { ZeroFiller::DISABLED }
+    /// Creates a filler for the part of `spare` that no earlier segment has written.
+    fn new(spare: &SpareFile) -> ZeroFiller {
+        if spare.file.needs_zero_fill() {
+            ZeroFiller { filled_upto: spare.written_bytes, ..ZeroFiller::with_capacity(spare.capacity) }
+        } else {
+            ZeroFiller::DISABLED
+        }
     }
 
     const fn with_capacity(capacity: u64) -> ZeroFiller {
