@@ -163,8 +163,10 @@ fn main() -> Result<()> {
 /// Returns all workloads in report order.
 fn all_workloads(quick: bool) -> Result<Vec<Workload>> {
     let records = &*sample::records()?.leak();
-    let ingest = |(producers, batch_records)| Workload::Ingest { records, producers, batch_records };
+    let ingest =
+        |(producers, batch_records)| Workload::Ingest { records, producers, batch_records, collections: 1 };
     let mut workloads = [(1, 1), (1, 100), (16, 1), (16, 100)].map(ingest).to_vec();
+    workloads.push(Workload::Ingest { records, producers: 16, batch_records: 10, collections: 1_000 });
     workloads.extend([1, 16, 64].map(|producers| Workload::Durable { producers }));
     workloads.extend([Workload::DurableBatches, Workload::Pipelined]);
     workloads.extend([Workload::Buffered, Workload::BufferedBatches]);

@@ -66,8 +66,9 @@ pub(crate) fn check(engine: &str, dir: &Path, mode: Mode) -> Result<()> {
 /// The body of the traced child process.
 pub(crate) fn traced_appends(info: &EngineInfo, dir: &Path, mode: Mode) -> Result<()> {
     if mode == Mode::Ingest {
-        let queue = info.open_queue.context("this engine is not a queue")?(dir, Box::new(drop))?;
-        append_between_markers(|_| Ok(|| queue.submit(&[OperationRecord::delete("id")])))?;
+        let queue = info.open_queue.context("this engine is not a queue")?(dir, 1, Box::new(drop))?;
+        let batch = &*vec![OperationRecord::delete("id")].leak();
+        append_between_markers(|_| Ok(|| queue.submit(0, batch)))?;
         return queue.close();
     }
     let config = Config {

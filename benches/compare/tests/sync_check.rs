@@ -18,8 +18,8 @@ fn durable_log_passes() {
 
 #[test]
 #[ignore = "needs strace"]
-fn both_ingest_queues_pass() {
-    for engine in ["stratalog", "sqlite"] {
+fn all_ingest_queues_pass() {
+    for engine in ["stratalog", "stratalog-no-recycling", "sqlite", "sqlite-grouped"] {
         let output = check_sync(engine, "ingest").unwrap();
         assert!(output.status.success(), "{output:?}");
     }

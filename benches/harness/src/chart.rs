@@ -81,6 +81,7 @@ fn plain_title(workload: &str) -> &str {
         "ingest-1-by-100" => "Producer to consumer: batches of 100",
         "ingest-16-by-1" => "16 producers to a consumer: single records",
         "ingest-16-by-100" => "16 producers to a consumer: batches of 100",
+        "ingest-1000-collections" => "16 producers, 1,000 collections: batches of 10",
         "durable-1-producer" => "One durable producer",
         "durable-16-producers" => "16 durable producers",
         "durable-64-producers" => "64 durable producers",

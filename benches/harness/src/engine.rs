@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use stratalog::Log;
 
-use crate::ingest::OpenQueueFn;
+use crate::ingest::{self, OpenQueueFn};
 use crate::{RECOVERY_MEBIBYTES, Workload};
 
 /// Describes an engine and how to open it.
@@ -25,6 +25,8 @@ pub struct EngineInfo {
     pub open: OpenFn,
     /// Creates the engine as a queue for [`Workload::Ingest`], if it can be one.
     pub open_queue: Option<OpenQueueFn>,
+    /// The payload bytes after which the queue has reached its steady state.
+    pub queue_warm_up_bytes: u64,
 }
 
 /// The type of [`EngineInfo::open`].
@@ -50,6 +52,7 @@ impl EngineInfo {
             supports,
             open,
             open_queue: None,
+            queue_warm_up_bytes: ingest::WARM_UP_BYTES,
         }
     }
 

@@ -5,24 +5,39 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Result, ensure};
-use stratalog::ingest::{Embedding, Ingest, Metadata, OperationRecord};
-use stratalog::{Start, SubscribeOptions, Subscription};
+use anyhow::{Context, Result, ensure};
+use stratalog::ingest::{
+    Embedding, Ingest, IngestOptions, LogRecord, Metadata, OperationRecord, Subscriptions,
+};
+use stratalog::{Options, SeqId, Start, StreamName, SubscribeOptions, Subscription};
 
+use crate::engine::EngineInfo;
 use crate::measurement::{Measurement, TimedLoop};
 
-const COLLECTION: &str = "packages";
+/// The approximate size of a real record.
+pub const RECORD_BYTES: usize = 2048;
+
+/// A log with default options reaches its first recycled file after 21 MiB of small segments and three of 64 MiB.
+pub(crate) const WARM_UP_BYTES: u64 = 224 << 20;
+const MAX_WARM_UP_BATCH_RECORDS: usize = 500;
+/// A warm-up waits for the consumer after this many records, because a backlog would delay the reuse of files.
+const MAX_WARM_UP_BACKLOG: usize = 16_000;
 
 /// Receives each record of a queue, fully decoded.
-pub type Consumer = Box<dyn FnMut(OperationRecord) + Send>;
+pub type Consumer = Box<dyn Fn(OperationRecord) + Send + Sync>;
 
-/// Creates a queue in an existing directory, and starts its consumer.
-pub type OpenQueueFn = fn(&Path, Consumer) -> Result<Box<dyn IngestQueue>>;
+/// Creates a queue with the given number of collections in an existing directory, and starts its consumer.
+pub type OpenQueueFn = fn(&Path, usize, Consumer) -> Result<Box<dyn IngestQueue>>;
+
+/// Returns the name of the collection with the given zero-based index.
+pub fn collection_name(index: usize) -> String {
+    format!("tenant-{index}")
+}
 
 /// A durable queue with one consumer, which saves its position durably after each delivery and removes what it has passed.
 pub trait IngestQueue: Sync {
-    /// Appends one atomic batch, and blocks until it is durable.
-    fn submit(&self, records: &[OperationRecord]) -> Result<()>;
+    /// Appends one atomic batch to the collection with the given index, and blocks until it is durable.
+    fn submit(&self, collection: usize, records: &'static [OperationRecord]) -> Result<()>;
 
     /// Blocks until the consumer has processed everything that was submitted.
     fn drain(&self) -> Result<()>;
@@ -31,19 +46,61 @@ pub trait IngestQueue: Sync {
     fn close(self: Box<Self>) -> Result<()>;
 }
 
-/// Submits records to a queue, and checks that its consumer receives them.
-pub(crate) struct Pipeline {
+/// Submits records to a queue, and checks that its consumer receives them. Methods pass on the queue's errors.
+pub struct Pipeline {
     queue: Box<dyn IngestQueue>,
     records: &'static [OperationRecord],
+    collections: usize,
+    /// The total [`size`] of the submitted records.
+    submitted: AtomicUsize,
     consumed: Arc<AtomicUsize>,
 }
 
 impl Pipeline {
-    pub(crate) fn open(open: OpenQueueFn, dir: &Path, records: &'static [OperationRecord]) -> Result<Self> {
+    /// Creates the queue of an engine in `dir`. Its input is an endless repetition of `records`.
+    pub fn open(
+        info: &EngineInfo,
+        dir: &Path,
+        records: &'static [OperationRecord],
+        collections: usize,
+    ) -> Result<Self> {
+        let open = info.open_queue.context("this engine is not a queue")?;
         let consumed = Arc::new(AtomicUsize::new(0));
         let total = Arc::clone(&consumed);
         let consumer = move |record| _ = total.fetch_add(size(&black_box(record)), Ordering::Relaxed);
-        Ok(Self { queue: open(dir, Box::new(consumer))?, records, consumed })
+        let queue = open(dir, collections, Box::new(consumer))?;
+        Ok(Self { queue, records, collections, submitted: AtomicUsize::new(0), consumed })
+    }
+
+    /// Divides the input into batches of `batch_records`, and submits the one with the given `number`.
+    pub fn submit(&self, collection: usize, number: usize, batch_records: usize) -> Result<()> {
+        let batches = self.records.len() / batch_records;
+        ensure!(batches > 0, "there are too few records for a batch of {batch_records}");
+        let batch = &self.records[number % batches * batch_records..][..batch_records];
+        self.submitted.fetch_add(batch.iter().map(size).sum(), Ordering::Relaxed);
+        self.queue.submit(collection, batch)
+    }
+
+    /// Waits for the consumer, and fails unless it has received exactly what was submitted.
+    pub fn drain(&self) -> Result<()> {
+        self.queue.drain()?;
+        let submitted = self.submitted.load(Ordering::Relaxed);
+        let consumed = self.consumed.load(Ordering::Relaxed);
+        ensure!(consumed == submitted, "the consumer received a size of {consumed} instead of {submitted}");
+        Ok(())
+    }
+
+    /// Passes `records` records through the queue, in batches that are large but still reach every collection.
+    pub(crate) fn warm_up(&self, records: usize) -> Result<()> {
+        let batch_records =
+            (records / self.collections).min(self.records.len()).clamp(1, MAX_WARM_UP_BATCH_RECORDS);
+        for (number, first) in (0..records).step_by(batch_records).enumerate() {
+            self.submit(number % self.collections, number, batch_records.min(records - first))?;
+            if (number + 1).is_multiple_of(MAX_WARM_UP_BACKLOG / batch_records) {
+                self.drain()?;
+            }
+        }
+        self.drain()
     }
 
     /// Measures the time until the consumer has processed all that the producers submit during `timed_loop`.
@@ -53,19 +110,15 @@ impl Pipeline {
         producers: usize,
         batch_records: usize,
     ) -> Result<Measurement> {
-        let usable = self.records.len() / batch_records * batch_records;
-        ensure!(usable > 0, "there are too few records for a batch of {batch_records}");
-        let records = &self.records[..usable];
-        let producer = |_| Ok(|first: usize| self.queue.submit(&records[first % usable..][..batch_records]));
-        let measurement = timed_loop.produce(producers, batch_records, producer, || self.queue.drain())?;
-        let indexes = measurement.appended.iter().cloned().flatten();
-        let submitted: usize = indexes.map(|index| size(&records[index % usable])).sum();
-        let consumed = self.consumed.swap(0, Ordering::Relaxed);
-        ensure!(consumed == submitted, "the consumer received a size of {consumed} instead of {submitted}");
-        Ok(measurement)
+        let producer = |id| {
+            let mut rng = fastrand::Rng::with_seed(id as u64);
+            Ok(move |first| self.submit(rng.usize(..self.collections), first / batch_records, batch_records))
+        };
+        timed_loop.produce(producers, batch_records, producer, || self.drain())
     }
 
-    pub(crate) fn close(self) -> Result<()> {
+    /// Shuts the queue down cleanly.
+    pub fn close(self) -> Result<()> {
         self.queue.close()
     }
 }
@@ -78,33 +131,58 @@ fn size(record: &OperationRecord) -> usize {
         + record.metadata.as_ref().map_or(0, Metadata::len)
 }
 
-/// A collection with default options.
+/// Collections whose consumer has a cursor and purges.
 pub(crate) struct LogQueue {
     ingest: Ingest,
-    subscription: Subscription,
+    names: Vec<StreamName>,
+    subscriber: Subscriber,
+}
+
+enum Subscriber {
+    One(Subscription),
+    All(Subscriptions),
 }
 
 impl LogQueue {
-    pub(crate) fn open(dir: &Path, mut consumer: Consumer) -> Result<Box<dyn IngestQueue>> {
-        let ingest = Ingest::open(dir)?;
+    pub(crate) fn open(
+        dir: &Path,
+        collections: usize,
+        consumer: Consumer,
+        options: Options,
+    ) -> Result<Box<dyn IngestQueue>> {
+        let ingest = IngestOptions::new().log(options).open(dir)?;
+        let names: Vec<_> = (0..collections).map(collection_name).map(StreamName::from).collect();
         let options = SubscribeOptions::new().start(Start::cursor("consumer")).purge(true);
-        let subscription = ingest.subscribe(COLLECTION, options, move |entries| {
+        let consume = move |entries: &[LogRecord]| {
             entries.iter().for_each(|entry| consumer(entry.record.to_record()));
             Ok(())
-        })?;
-        Ok(Box::new(Self { ingest, subscription }))
+        };
+        let subscriber = match names.as_slice() {
+            [name] => Subscriber::One(ingest.subscribe(name, options, consume)?),
+            _ => Subscriber::All(ingest.subscribe_all(options, move |_, entries| consume(entries))?),
+        };
+        Ok(Box::new(Self { ingest, names, subscriber }))
     }
 }
 
 impl IngestQueue for LogQueue {
-    fn submit(&self, records: &[OperationRecord]) -> Result<()> {
-        self.ingest.submit_embeddings(COLLECTION, records)?;
+    fn submit(&self, collection: usize, records: &'static [OperationRecord]) -> Result<()> {
+        self.ingest.submit_embeddings(&self.names[collection], records)?;
         Ok(())
     }
 
     fn drain(&self) -> Result<()> {
-        let newest = self.ingest.collection(COLLECTION).stats()?.newest_seq_id;
-        self.subscription.wait_for(newest, None)?;
+        for name in &self.names {
+            let newest = self.ingest.collection(name).stats()?.newest_seq_id;
+            // It is an error to wait for a collection that has never had a record.
+            if newest == SeqId(0) {
+                continue;
+            }
+            match &self.subscriber {
+                Subscriber::One(subscription) => subscription.wait_for(newest, None)?,
+                Subscriber::All(subscriptions) => subscriptions.wait_for(name, newest, None)?,
+            };
+        }
         Ok(())
     }
 

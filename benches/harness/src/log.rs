@@ -19,12 +19,23 @@ const RETAINED_BYTES: u64 = 64 << 20;
 pub const STRATALOG: EngineInfo = EngineInfo {
     recovers_large_logs: true,
     supports: |_| true,
-    open_queue: Some(LogQueue::open),
+    open_queue: Some(|dir, collections, consumer| LogQueue::open(dir, collections, consumer, Options::new())),
     ..EngineInfo::new("stratalog", |dir, config| Ok(Box::new(LogEngine::open(dir, config, Options::new())?)))
 };
 
 /// The same as [`STRATALOG`]. The ratio between the two shows how much of any other ratio is noise.
 pub const CONTROL: EngineInfo = EngineInfo { name: "stratalog-control", ..STRATALOG };
+
+/// A log that deletes the files of purged segments. It shows what recycling gains and costs.
+pub const NO_RECYCLING: EngineInfo = EngineInfo {
+    supports: |workload| matches!(workload, Workload::Ingest { batch_records: 2.., .. }),
+    open_queue: Some(|dir, collections, consumer| {
+        LogQueue::open(dir, collections, consumer, Options::new().recycle(false))
+    }),
+    ..EngineInfo::new("stratalog-no-recycling", |dir, config| {
+        Ok(Box::new(LogEngine::open(dir, config, Options::new().recycle(false))?))
+    })
+};
 
 /// A log that reads with system calls instead of memory maps.
 pub const POSITIONED: EngineInfo = EngineInfo {

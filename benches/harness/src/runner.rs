@@ -132,11 +132,11 @@ impl Runner<'_> {
         let records = config.capacity_bytes as usize / config.record_bytes;
         let open = move |dir: &TempDir| (info.open)(dir.path(), config);
         let measure: Measure<'a> = match workload {
-            Workload::Ingest { records, producers, batch_records } => Box::new(move |_| {
+            Workload::Ingest { records, producers, batch_records, collections } => Box::new(move |_| {
                 let dir = self.create_dir(info)?;
-                let open_queue = info.open_queue.context("this engine is not a queue")?;
-                let pipeline = Pipeline::open(open_queue, dir.path(), records)?;
-                pipeline.measure(self.warm_up(info), 1, self.records_in(WARM_UP_BATCH_BYTES))?;
+                let pipeline = Pipeline::open(info, dir.path(), records, collections)?;
+                pipeline
+                    .warm_up(self.records_in(info.queue_warm_up_bytes.min(self.settings.append_bytes)))?;
                 self.settle();
                 let measurement = pipeline.measure(timed_loop, producers, batch_records)?;
                 pipeline.close().map(|()| measurement)
@@ -406,7 +406,8 @@ mod tests {
             (Workload::ColdStreamRead, &["stratalog", "stratalog-positioned"]),
             (Workload::DurableBatches, &["stratalog", "stratalog-subscribed", "baseline"]),
             (Workload::Queue { batch_records: 100, purge_interval: 8 }, &["stratalog"]),
-            (Workload::Ingest { records, producers: 3, batch_records: 100 }, &["stratalog"]),
+            (Workload::Ingest { records, producers: 3, batch_records: 100, collections: 1 }, &["stratalog"]),
+            (Workload::Ingest { records, producers: 3, batch_records: 10, collections: 20 }, &["stratalog"]),
             (Workload::Recovery { mebibytes: 1, crash: fill }, &["stratalog", "stratalog"]),
         ] {
             let samples = runner.run(workload, &engines).unwrap();

@@ -14,7 +14,7 @@ pub(crate) const STREAMS: usize = 400;
 /// An access pattern to measure. `Display` gives the name used in reports.
 #[derive(Debug, Clone, Copy)]
 pub enum Workload {
-    /// Producers submit durable batches to one collection, whose consumer decodes the records, saves its cursor and
+    /// Producers submit durable batches to random collections, whose consumer decodes the records, saves its cursor and
     /// purges. A measurement lasts until the consumer has finished.
     Ingest {
         /// The records to submit, over and over.
@@ -23,6 +23,8 @@ pub enum Workload {
         producers: usize,
         /// Number of records per batch.
         batch_records: usize,
+        /// Number of collections.
+        collections: usize,
     },
     /// Each producer appends one record at a time and waits for it to be synced.
     Durable {
@@ -134,6 +136,9 @@ impl Workload {
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::Ingest { collections: collections @ 2.., .. } => {
+                return write!(f, "ingest-{collections}-collections");
+            }
             Self::Ingest { producers, batch_records, .. } => {
                 return write!(f, "ingest-{producers}-by-{batch_records}");
             }

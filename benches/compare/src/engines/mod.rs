@@ -30,8 +30,10 @@ pub(crate) const ALL: &[EngineInfo] = &[
     fjall::INFO,
     redb::INFO,
     sqlite::INFO,
+    sqlite::GROUPED,
     #[cfg(feature = "rocksdb")]
     rocksdb::INFO,
+    log::NO_RECYCLING,
     log::POSITIONED,
     log::SUBSCRIBED,
     log::RECYCLING,

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use rusqlite::Connection;
+use stratalog_bench::Workload;
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
 
 use super::sqlite_queue::SqliteQueue;
@@ -12,7 +13,17 @@ use super::sqlite_queue::SqliteQueue;
 pub(super) const INFO: EngineInfo = EngineInfo {
     recovers_large_logs: true,
     open_queue: Some(SqliteQueue::open),
+    // This fills the write-ahead log, which SQLite then overwrites.
+    queue_warm_up_bytes: 64 << 20,
     ..EngineInfo::new("sqlite", open)
+};
+
+/// The queue with a writer thread that commits all waiting changes in one transaction.
+pub(super) const GROUPED: EngineInfo = EngineInfo {
+    name: "sqlite-grouped",
+    supports: |workload| matches!(workload, Workload::Ingest { producers: 2.., .. }),
+    open_queue: Some(SqliteQueue::open_grouped),
+    ..INFO
 };
 
 struct Sqlite(Mutex<Connection>);

@@ -1,17 +1,21 @@
 //! A queue on SQLite with Chroma's design: a row for each record, with the vector as a blob and the metadata as JSON.
 //!
-//! The consumer reads through its own connection, so that it blocks no producer. It then saves its position and deletes
-//! the rows in one transaction.
+//! The consumer reads through its own connection, so that it blocks no producer. It reads all topics in the order of the
+//! primary key, and then saves their cursors and deletes the rows in one transaction. No query needs an index on the
+//! topic, which would only slow the writes.
 
+use std::collections::BTreeMap;
+use std::iter::once;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, Row, params};
 use stratalog::ingest::{Operation, OperationRecord, parse_metadata, write_metadata};
-use stratalog_bench::ingest::{Consumer, IngestQueue};
+use stratalog_bench::ingest::{Consumer, IngestQueue, collection_name};
 
 use super::sqlite::connect;
 
@@ -23,22 +27,26 @@ const SCHEMA: &str = "
         seq_id INTEGER PRIMARY KEY, operation INTEGER NOT NULL, topic TEXT NOT NULL, id TEXT NOT NULL,
         vector BLOB, document TEXT, metadata TEXT
     );
-    CREATE TABLE cursor (seq_id INTEGER NOT NULL);
-    INSERT INTO cursor VALUES (0);
+    CREATE TABLE cursors (topic TEXT PRIMARY KEY, seq_id INTEGER NOT NULL) WITHOUT ROWID;
 ";
-const INSERT: &str = "INSERT INTO queue (operation, topic, id, vector, document, metadata) VALUES (?1, 'packages', ?2, ?3, ?4, ?5)";
+const INSERT: &str =
+    "INSERT INTO queue (operation, topic, id, vector, document, metadata) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 const SELECT: &str = "
-    SELECT seq_id, operation, id, vector, document, metadata FROM queue
-    WHERE seq_id > ?1 AND topic = 'packages' ORDER BY seq_id LIMIT ?2
+    SELECT seq_id, operation, id, vector, document, metadata, topic FROM queue
+    WHERE seq_id > ?1 ORDER BY seq_id LIMIT ?2
 ";
+const SAVE_CURSOR: &str = "INSERT INTO cursors VALUES (?1, ?2) ON CONFLICT (topic) DO UPDATE SET seq_id = ?2";
+/// As in Chroma, the last row stays, or SQLite would use its number again.
+const DELETE: &str = "DELETE FROM queue WHERE seq_id < ?1";
 
 pub(super) struct SqliteQueue {
     shared: Arc<Shared>,
-    consumer: JoinHandle<Result<()>>,
+    writer: Writer,
+    threads: Vec<JoinHandle<Result<()>>>,
 }
 
 struct Shared {
-    writer: Mutex<Connection>,
+    connection: Mutex<Connection>,
     progress: Mutex<Progress>,
     changed: Condvar,
 }
@@ -50,40 +58,87 @@ struct Progress {
     is_stopped: bool,
 }
 
+/// An atomic change to the database.
+enum Change {
+    Submit {
+        topic: String,
+        rows: Vec<Encoded>,
+    },
+    /// Saves the cursors of one delivery, and deletes the rows before `position`.
+    Acknowledge {
+        cursors: BTreeMap<String, i64>,
+        position: i64,
+    },
+}
+
+/// A change, and the channel that reports its commit.
+type Request = (Change, SyncSender<()>);
+
+#[derive(Clone)]
+enum Writer {
+    /// The calling thread commits each change in its own transaction.
+    Direct(Arc<Shared>),
+    /// A thread commits all waiting changes in one transaction.
+    Grouped(Sender<Request>),
+}
+
+impl Writer {
+    /// Blocks until `change` is durable.
+    fn write(&self, change: Change) -> Result<()> {
+        match self {
+            Self::Direct(shared) => shared.commit([change]),
+            Self::Grouped(requests) => {
+                let (reply, committed) = mpsc::sync_channel(1);
+                ensure!(requests.send((change, reply)).is_ok(), "the writer has failed");
+                committed.recv().context("the writer has failed")
+            }
+        }
+    }
+}
+
 impl SqliteQueue {
-    pub(super) fn open(dir: &Path, consumer: Consumer) -> Result<Box<dyn IngestQueue>> {
-        let writer = connect(dir, true)?;
-        writer.execute_batch(SCHEMA)?;
+    pub(super) fn open(dir: &Path, _collections: usize, consumer: Consumer) -> Result<Box<dyn IngestQueue>> {
+        let shared = Shared::create(dir)?;
+        let writer = Writer::Direct(Arc::clone(&shared));
+        Self { shared, writer, threads: Vec::new() }.start_consumer(dir, consumer)
+    }
+
+    pub(super) fn open_grouped(
+        dir: &Path,
+        _collections: usize,
+        consumer: Consumer,
+    ) -> Result<Box<dyn IngestQueue>> {
+        let (sender, requests) = mpsc::channel();
+        let mut queue =
+            Self { shared: Shared::create(dir)?, writer: Writer::Grouped(sender), threads: Vec::new() };
+        queue.spawn(move |shared| shared.commit_groups(&requests))?;
+        queue.start_consumer(dir, consumer)
+    }
+
+    fn start_consumer(mut self, dir: &Path, consumer: Consumer) -> Result<Box<dyn IngestQueue>> {
         let reader = connect(dir, true)?;
-        let shared = Arc::new(Shared {
-            writer: Mutex::new(writer),
-            progress: Mutex::default(),
-            changed: Condvar::new(),
-        });
-        let thread_shared = Arc::clone(&shared);
-        let consumer = thread::Builder::new().spawn(move || {
-            let result = thread_shared.consume(&reader, consumer);
-            thread_shared.update(|progress| progress.is_stopped = true);
+        let writer = self.writer.clone();
+        self.spawn(move |shared| shared.consume(&reader, &writer, consumer))?;
+        Ok(Box::new(self))
+    }
+
+    /// Starts a thread whose end stops the queue.
+    fn spawn(&mut self, work: impl FnOnce(&Shared) -> Result<()> + Send + 'static) -> Result<()> {
+        let shared = Arc::clone(&self.shared);
+        self.threads.push(thread::Builder::new().spawn(move || {
+            let result = work(&shared);
+            shared.update(|progress| progress.is_stopped = true);
             result
-        })?;
-        Ok(Box::new(Self { shared, consumer }))
+        })?);
+        Ok(())
     }
 }
 
 impl IngestQueue for SqliteQueue {
-    fn submit(&self, records: &[OperationRecord]) -> Result<()> {
-        // Encoding does not need the lock.
-        let encoded = records.iter().map(encode).collect::<Result<Vec<_>>>()?;
-        let mut writer = self.shared.writer.lock();
-        let transaction = writer.transaction()?;
-        let mut insert = transaction.prepare_cached(INSERT)?;
-        for (record, Encoded { vector, metadata }) in records.iter().zip(encoded) {
-            insert.execute(params![record.operation.code(), record.id, vector, record.document, metadata])?;
-        }
-        drop(insert);
-        transaction.commit()?;
-        self.shared.update(|progress| progress.submitted = writer.last_insert_rowid());
-        Ok(())
+    fn submit(&self, collection: usize, records: &'static [OperationRecord]) -> Result<()> {
+        // Producers encode in parallel, so that the only writer does as little as possible.
+        let rows = records.iter().map(encode).collect::<Result<_>>()?;
+        self.writer.write(Change::Submit { topic: collection_name(collection), rows })
     }
 
     fn drain(&self) -> Result<()> {
@@ -97,11 +152,50 @@ impl IngestQueue for SqliteQueue {
 
     fn close(self: Box<Self>) -> Result<()> {
         self.shared.update(|progress| progress.is_stopped = true);
-        self.consumer.join().map_err(|_| anyhow!("the consumer panicked"))?
+        // The writer's thread runs until its channel is closed.
+        drop(self.writer);
+        for thread in self.threads {
+            thread.join().map_err(|_| anyhow!("a thread of the queue panicked"))??;
+        }
+        Ok(())
     }
 }
 
 impl Shared {
+    fn create(dir: &Path) -> Result<Arc<Self>> {
+        let connection = connect(dir, true)?;
+        connection.execute_batch(SCHEMA)?;
+        Ok(Arc::new(Self {
+            connection: Mutex::new(connection),
+            progress: Mutex::default(),
+            changed: Condvar::new(),
+        }))
+    }
+
+    fn commit(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+        let mut connection = self.connection.lock();
+        let transaction = connection.transaction()?;
+        changes.into_iter().try_for_each(|change| apply(&transaction, change))?;
+        transaction.commit()?;
+        // Cursors have no row IDs, so this is the last row of the queue.
+        self.update(|progress| progress.submitted = connection.last_insert_rowid());
+        Ok(())
+    }
+
+    fn commit_groups(&self, requests: &Receiver<Request>) -> Result<()> {
+        let mut replies = Vec::new();
+        for first in requests {
+            // Changes that arrive during the transaction join it. It ends because each sender waits for its reply.
+            let changes = once(first).chain(requests.try_iter()).map(|(change, reply)| {
+                replies.push(reply);
+                change
+            });
+            self.commit(changes)?;
+            replies.drain(..).try_for_each(|reply| reply.send(()))?;
+        }
+        Ok(())
+    }
+
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress.lock());
         self.changed.notify_all();
@@ -116,33 +210,56 @@ impl Shared {
         (!progress.is_stopped).then_some(progress.consumed)
     }
 
-    fn consume(&self, reader: &Connection, mut consumer: Consumer) -> Result<()> {
+    fn consume(&self, reader: &Connection, writer: &Writer, consumer: Consumer) -> Result<()> {
         let mut select = reader.prepare(SELECT)?;
         while let Some(mut position) = self.wait_for_records() {
+            let mut cursors = BTreeMap::new();
             let mut rows = select.query([position, MAX_BATCH_RECORDS])?;
             while let Some(row) = rows.next()? {
                 position = row.get(0)?;
                 consumer(decode(row)?);
+                let topic = row.get_ref(6)?.as_str()?;
+                if let Some(cursor) = cursors.get_mut(topic) {
+                    *cursor = position;
+                } else {
+                    cursors.insert(topic.to_owned(), position);
+                }
             }
-            let mut writer = self.writer.lock();
-            let transaction = writer.transaction()?;
-            transaction.prepare_cached("UPDATE cursor SET seq_id = ?1")?.execute([position])?;
-            // As in Chroma, the last row stays, or SQLite would use its number again.
-            transaction.prepare_cached("DELETE FROM queue WHERE seq_id < ?1")?.execute([position])?;
-            transaction.commit()?;
+            writer.write(Change::Acknowledge { cursors, position })?;
             self.update(|progress| progress.consumed = position);
         }
         Ok(())
     }
 }
 
-/// The columns that a record does not have in their stored form.
+fn apply(connection: &Connection, change: Change) -> Result<()> {
+    match change {
+        Change::Submit { topic, rows } => {
+            let mut insert = connection.prepare_cached(INSERT)?;
+            for Encoded { record, vector, metadata } in rows {
+                let operation = record.operation.code();
+                insert.execute(params![operation, topic, record.id, vector, record.document, metadata])?;
+            }
+        }
+        Change::Acknowledge { cursors, position } => {
+            let mut save = connection.prepare_cached(SAVE_CURSOR)?;
+            for cursor in cursors {
+                save.execute(cursor)?;
+            }
+            connection.prepare_cached(DELETE)?.execute([position])?;
+        }
+    }
+    Ok(())
+}
+
+/// A record, with the columns that it does not have in their stored form.
 struct Encoded {
+    record: &'static OperationRecord,
     vector: Option<Vec<u8>>,
     metadata: Option<String>,
 }
 
-fn encode(record: &OperationRecord) -> Result<Encoded> {
+fn encode(record: &'static OperationRecord) -> Result<Encoded> {
     let values = record.embedding.as_ref().map(|embedding| embedding.to_vec());
     let vector = values.map(|values| values.into_iter().flat_map(f32::to_le_bytes).collect());
     let metadata = record.metadata.as_ref().map(|metadata| {
@@ -150,7 +267,7 @@ fn encode(record: &OperationRecord) -> Result<Encoded> {
         write_metadata(&mut json, metadata)?;
         anyhow::Ok(String::from_utf8(json)?)
     });
-    Ok(Encoded { vector, metadata: metadata.transpose()? })
+    Ok(Encoded { record, vector, metadata: metadata.transpose()? })
 }
 
 fn decode(row: &Row<'_>) -> Result<OperationRecord> {
