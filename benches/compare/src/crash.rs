@@ -1,13 +1,14 @@
-//! Produces the files of a crashed engine for the recovery workload.
+//! Produces the files of a crashed engine for the recovery workloads.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 
 use anyhow::{Result, ensure};
 use rustix::process::{Signal, getpid, kill_process};
-use stratalog_bench::Dataset;
 use stratalog_bench::engine::{Config, EngineInfo};
+use stratalog_bench::ingest::Pipeline;
+use stratalog_bench::{Dataset, fill_queue};
 
 /// Runs [`fill_and_crash`] in a child process.
 pub(crate) fn run_child(info: &EngineInfo, dir: &Path, config: Config) -> Result<()> {
@@ -17,8 +18,29 @@ pub(crate) fn run_child(info: &EngineInfo, dir: &Path, config: Config) -> Result
         .args([config.record_bytes.to_string(), config.capacity_bytes.to_string()])
         .args(config.durable.then_some("--durable"))
         .status()?;
+    check_killed(status)
+}
+
+/// Runs [`ingest_and_crash`] in a child process.
+pub(crate) fn run_queue_child(info: &EngineInfo, dir: &Path, batches: usize) -> Result<()> {
+    let status = Command::new(std::env::current_exe()?)
+        .args(["ingest-and-crash", info.name])
+        .arg(dir)
+        .arg(batches.to_string())
+        .status()?;
+    check_killed(status)
+}
+
+fn check_killed(status: ExitStatus) -> Result<()> {
     ensure!(status.signal() == Some(Signal::KILL.as_raw()), "failed to fill the engine: {status}");
     Ok(())
+}
+
+/// Fills a queue with real records, then kills this process with the consumer still running.
+pub(crate) fn ingest_and_crash(info: &EngineInfo, dir: &Path, batches: usize) -> Result<()> {
+    let pipeline = Pipeline::open(info, dir, crate::sample::records()?.leak(), 1)?;
+    fill_queue(&pipeline, batches)?;
+    Ok(kill_process(getpid(), Signal::KILL)?)
 }
 
 /// Appends `total_bytes` of records, then kills this process with the engine still open.

@@ -16,7 +16,8 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use stratalog_bench::engine::EngineInfo;
 use stratalog_bench::{
-    Dataset, Machine, RECOVERY_MEBIBYTES, Report, Runner, Sample, Settings, Workload, read_csv, write_csv,
+    Dataset, Machine, RECOVERY_MEBIBYTES, Report, Runner, Sample, Settings, Workload, ingest, read_csv,
+    write_csv,
 };
 
 /// Compare stratalog with disk baselines and other storage engines.
@@ -69,6 +70,8 @@ enum InternalCommand {
     #[command(hide = true)]
     TracedAppends { engine: String, dir: PathBuf, mode: sync_check::Mode },
     #[command(hide = true)]
+    IngestAndCrash { engine: String, dir: PathBuf, batches: usize },
+    #[command(hide = true)]
     FillAndCrash {
         engine: String,
         dir: PathBuf,
@@ -119,7 +122,7 @@ impl Args {
 
     fn record_sizes(&self, workload: Workload) -> &[usize] {
         match workload {
-            Workload::Ingest { .. } => &[2048],
+            Workload::Ingest { .. } | Workload::RecycledRecovery(_) => &[ingest::RECORD_BYTES],
             _ if !self.record_bytes.is_empty() => &self.record_bytes,
             Workload::DurableBatches => &[256, 2048, 6656],
             Workload::Queue { purge_interval: 32.., .. } => &[100],
@@ -156,6 +159,9 @@ fn main() -> Result<()> {
         Some(InternalCommand::FillAndCrash { engine, dir, record_bytes, total_bytes, durable }) => {
             crash::fill_and_crash(&engines::find(&engine)?, &dir, record_bytes, total_bytes, durable)
         }
+        Some(InternalCommand::IngestAndCrash { engine, dir, batches }) => {
+            crash::ingest_and_crash(&engines::find(&engine)?, &dir, batches)
+        }
         None => run(&args),
     }
 }
@@ -178,6 +184,7 @@ fn all_workloads(quick: bool) -> Result<Vec<Workload>> {
     let sizes: &[u64] = if quick { &[2] } else { &RECOVERY_MEBIBYTES };
     workloads
         .extend(sizes.iter().map(|&mebibytes| Workload::Recovery { mebibytes, crash: crash::run_child }));
+    workloads.push(Workload::RecycledRecovery(crash::run_queue_child));
     workloads.push(Workload::BufferedRecovery(crash::run_child));
     Ok(workloads)
 }

@@ -42,6 +42,7 @@ impl EngineInfo {
                     | Workload::OpenLoop { .. }
                     | Workload::ColdStreamRead
                     | Workload::Queue { .. }
+                    | Workload::RecycledRecovery(_)
             )
         };
         Self {
@@ -59,7 +60,7 @@ impl EngineInfo {
     /// Returns whether a comparison of `workload` includes this engine.
     pub fn can_run(&self, workload: Workload) -> bool {
         let is_eligible = match workload {
-            Workload::Ingest { .. } => self.open_queue.is_some(),
+            Workload::Ingest { .. } | Workload::RecycledRecovery(_) => self.open_queue.is_some(),
             Workload::Recovery { mebibytes, .. } => {
                 self.recovers_large_logs || mebibytes <= RECOVERY_MEBIBYTES[0]
             }

@@ -14,6 +14,7 @@ pub mod log;
 mod machine;
 mod measurement;
 mod page_cache;
+mod queue_recovery;
 mod recovery;
 mod render;
 mod report;
@@ -23,6 +24,7 @@ mod workload;
 
 pub use dataset::Dataset;
 pub use machine::Machine;
+pub use queue_recovery::{CrashQueueFn, fill_queue};
 pub use recovery::{CrashFn, RECOVERY_MEBIBYTES};
 pub use report::{Metric, Report, Sample, read_csv, write_csv};
 pub use runner::{Runner, Settings};

@@ -28,7 +28,9 @@ pub const CONTROL: EngineInfo = EngineInfo { name: "stratalog-control", ..STRATA
 
 /// A log that deletes the files of purged segments. It shows what recycling gains and costs.
 pub const NO_RECYCLING: EngineInfo = EngineInfo {
-    supports: |workload| matches!(workload, Workload::Ingest { batch_records: 2.., .. }),
+    supports: |workload| {
+        matches!(workload, Workload::Ingest { batch_records: 2.., .. } | Workload::RecycledRecovery(_))
+    },
     open_queue: Some(|dir, collections, consumer| {
         LogQueue::open(dir, collections, consumer, Options::new().recycle(false))
     }),

@@ -29,10 +29,16 @@ pub(crate) enum Cache {
     Cold,
 }
 
+impl Cache {
+    /// Returns the end of a workload's name in reports.
+    pub(crate) fn suffix(self) -> &'static str {
+        if self == Self::Cold { "-cold" } else { "" }
+    }
+}
+
 /// Returns the name under which a recovery is reported.
 pub(crate) fn name(mebibytes: u64, cache: Cache) -> String {
-    let suffix = if cache == Cache::Cold { "-cold" } else { "" };
-    format!("recovery-{mebibytes}-mib{suffix}")
+    format!("recovery-{mebibytes}-mib{}", cache.suffix())
 }
 
 /// A log of about a given size.

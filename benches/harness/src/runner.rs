@@ -14,6 +14,7 @@ use crate::ingest::Pipeline;
 use crate::log::STRATALOG;
 use crate::measurement::{Measurement, TimedLoop};
 use crate::page_cache::evict;
+use crate::queue_recovery::CrashedQueue;
 use crate::recovery::{self, Cache, CrashedLog};
 use crate::workload::{BATCH_RECORDS, STREAMS};
 use crate::{Dataset, Sample, Workload};
@@ -192,6 +193,17 @@ impl Runner<'_> {
                 };
                 return Ok(caches.map(benchmark).into());
             }
+            Workload::RecycledRecovery(crash) => {
+                let benchmark = |cache: Cache| {
+                    let measure = move |round| {
+                        let queue = CrashedQueue::new(info, crash, self.dir, round as u64)?;
+                        queue.measure(timed_loop, config, cache)
+                    };
+                    let workload = format!("{workload}{}", cache.suffix());
+                    Benchmark { workload, engine: info.name, measure: Box::new(measure) }
+                };
+                return Ok([Cache::Warm, Cache::Cold].map(benchmark).into());
+            }
             Workload::BufferedRecovery(crash) => Box::new(move |_| {
                 // Recovery modifies the files, so every round needs a new crash.
                 let dir = self.create_dir(info)?;
@@ -289,7 +301,7 @@ impl Runner<'_> {
             _ => self.settings.read_bytes,
         };
         Config {
-            durable: matches!(workload, Workload::Recovery { .. }),
+            durable: matches!(workload, Workload::Recovery { .. } | Workload::RecycledRecovery(_)),
             record_bytes: self.data.record_bytes,
             producers: 1,
             capacity_bytes: (self.records_in(bytes) * self.data.record_bytes) as u64,
@@ -308,6 +320,7 @@ impl Runner<'_> {
             Workload::ColdReplay
             | Workload::ColdStreamRead
             | Workload::Recovery { .. }
+            | Workload::RecycledRecovery(_)
             | Workload::BufferedRecovery(_) => Duration::ZERO,
             Workload::BulkLoad | Workload::DurableBatches | Workload::Ingest { .. } => {
                 LONG_TIME_FACTOR * measurement_time

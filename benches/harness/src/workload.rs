@@ -4,8 +4,8 @@ use std::fmt;
 
 use stratalog::ingest::OperationRecord;
 
-use crate::CrashFn;
 use crate::recovery::{self, Cache};
+use crate::{CrashFn, CrashQueueFn};
 
 pub(crate) const BATCH_RECORDS: usize = 100;
 /// Number of streams in [`Workload::ColdStreamRead`].
@@ -76,6 +76,9 @@ pub enum Workload {
     },
     /// Opens the engine and makes one append, after the given function has filled it with buffered appends and crashed it.
     BufferedRecovery(CrashFn),
+    /// Like [`Recovery`](Self::Recovery), but the given function crashes an ingest queue whose consumer purges. The active
+    /// segment is then a recycled file with stale records, unless the engine turns recycling off.
+    RecycledRecovery(CrashQueueFn),
 }
 
 impl Workload {
@@ -160,6 +163,7 @@ impl fmt::Display for Workload {
             Self::Open => "open",
             Self::Recovery { mebibytes, .. } => return f.write_str(&recovery::name(*mebibytes, Cache::Warm)),
             Self::BufferedRecovery(_) => "recovery-buffered",
+            Self::RecycledRecovery(_) => "recovery-recycled",
         })
     }
 }
