@@ -2,7 +2,6 @@
 
 mod crash;
 mod engines;
-mod sample;
 mod sync_check;
 
 use std::collections::BTreeSet;
@@ -19,6 +18,7 @@ use stratalog_bench::{
     Dataset, Machine, RECOVERY_MEBIBYTES, Report, Runner, Sample, Settings, Workload, ingest, read_csv,
     write_csv,
 };
+use stratalog_compare::sample;
 
 /// Compare stratalog with disk baselines and other storage engines.
 #[derive(Debug, Parser)]

@@ -1,8 +1,5 @@
 //! Prints what purging costs the ingest of many collections, each with a subscription, as a Markdown table.
 
-#[path = "../sample.rs"]
-mod sample;
-
 use std::hint::black_box;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +11,7 @@ use clap::Parser;
 use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::{Start, SubscribeOptions, Subscription};
+use stratalog_compare::{compare, interleave, quantile, sample};
 
 const PRODUCERS: u64 = 16;
 const BATCH_RECORDS: usize = 10;
@@ -108,18 +106,6 @@ fn measure(args: &Args, records: &[OperationRecord], collections: u32, purge: bo
     Ok(Measurement { records_per_second, median_millis, p99_millis: quantile(delays, 0.99) })
 }
 
-fn quantile(mut values: Vec<f64>, fraction: f64) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get((values.len() as f64 * fraction) as usize).copied().unwrap_or(f64::NAN)
-}
-
-/// Formats the medians of `value` without and with purging, and the median of their ratios.
-fn compare(rounds: &[[Measurement; 2]], precision: usize, value: fn(&Measurement) -> f64) -> String {
-    let [kept, purged] = [0, 1].map(|n| quantile(rounds.iter().map(|round| value(&round[n])).collect(), 0.5));
-    let ratio = quantile(rounds.iter().map(|[kept, purged]| value(purged) / value(kept)).collect(), 0.5);
-    format!("{kept:.precision$} | {purged:.precision$} | {ratio:.2}")
-}
-
 fn main() -> Result<()> {
     let args = Args::parse();
     let records = sample::records()?;
@@ -128,13 +114,7 @@ fn main() -> Result<()> {
     );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
     for &collections in &args.collections {
-        let round = |number: u16| {
-            let purges_first = number % 2 == 1;
-            let first = measure(&args, &records, collections, purges_first)?;
-            let second = measure(&args, &records, collections, !purges_first)?;
-            Ok(if purges_first { [second, first] } else { [first, second] })
-        };
-        let rounds = (0..args.rounds).map(round).collect::<Result<Vec<_>>>()?;
+        let rounds = interleave(args.rounds, |purge| measure(&args, &records, collections, purge))?;
         let rate = compare(&rounds, 0, |run| run.records_per_second);
         let delay = compare(&rounds, 1, |run| run.median_millis);
         let p99 = compare(&rounds, 1, |run| run.p99_millis);

@@ -9,6 +9,7 @@ use anyhow::{Result, anyhow};
 use clap::Parser;
 use parking_lot::Mutex;
 use stratalog::{Batch, Log, Record, Start, Stream, SubscribeOptions};
+use stratalog_compare::quantile;
 
 const RECORD_BYTES: usize = 2048;
 const DURATION: Duration = Duration::from_secs(1);
@@ -69,11 +70,6 @@ fn measure(args: &Args, producers: usize, records: usize, linger: Option<Duratio
     }
     let delays = std::mem::take(&mut *delays.lock());
     Ok([rate, quantile(delays.clone(), 0.5), quantile(delays, 0.99)])
-}
-
-fn quantile(mut values: Vec<f64>, fraction: f64) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get((values.len() as f64 * fraction) as usize).copied().unwrap_or(f64::NAN)
 }
 
 fn main() -> Result<()> {

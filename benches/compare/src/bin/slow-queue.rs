@@ -1,14 +1,13 @@
 //! Prints what a slow queue costs its disk and the processor, as a Markdown table. Linux only.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Parser;
 use rustix::time::{ClockId, clock_gettime};
 use stratalog::{Log, Options, Start, SubscribeOptions};
+use stratalog_compare::device::Counters;
 
 /// The batch that the queue receives each second.
 const BATCH: [[u8; 1_000]; 10] = [[7; 1_000]; 10];
@@ -24,15 +23,12 @@ struct Args {
 }
 
 /// Returns the kilobytes that the device of `dir` has written, its flushes, and this process's CPU time in
-/// milliseconds. See `Documentation/block/stat.rst` in the kernel.
+/// milliseconds.
 fn counters(dir: &Path) -> Result<[f64; 3]> {
-    let device = fs::metadata(dir)?.dev();
-    let path = format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
-    let stat = fs::read_to_string(path).context("the directory is not on a block device")?;
-    let field =
-        |index| anyhow::Ok(stat.split_whitespace().nth(index).context("too few fields")?.parse::<f64>()?);
+    let device = Counters::read(dir)?;
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
-    Ok([field(6)? * 0.512, field(15)?, cpu.tv_sec as f64 * 1e3 + cpu.tv_nsec as f64 / 1e6])
+    let cpu_millis = cpu.tv_sec as f64 * 1e3 + cpu.tv_nsec as f64 / 1e6;
+    Ok([device.written_bytes as f64 / 1e3, device.flushes as f64, cpu_millis])
 }
 
 fn measure(args: &Args, name: &str, mut step: impl FnMut() -> Result<()>) -> Result<()> {
@@ -43,7 +39,6 @@ fn measure(args: &Args, name: &str, mut step: impl FnMut() -> Result<()>) -> Res
             std::thread::sleep(Duration::from_secs(second.into()).saturating_sub(start.elapsed()));
             anyhow::Ok(())
         })?;
-        rustix::fs::syncfs(fs::File::open(&args.dir)?)?;
         counters(&args.dir)
     };
     let before = run(5)?;
