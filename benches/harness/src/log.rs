@@ -80,12 +80,12 @@ pub const RECYCLING: EngineInfo = EngineInfo {
     })
 };
 
+/// The same as [`RECYCLING`], as the control of the engines that recycle.
+pub const RECYCLING_CONTROL: EngineInfo = EngineInfo { name: "stratalog-recycling-control", ..RECYCLING };
+
 /// Returns whether `workload` fills enough files for recycling to matter.
 pub fn supports_recycling(workload: Workload) -> bool {
-    matches!(
-        workload,
-        Workload::Durable { producers: 64.. } | Workload::DurableBatches | Workload::OpenLoop { .. }
-    )
+    matches!(workload, Workload::Durable { producers: 64.. } | Workload::DurableBatches)
 }
 
 /// Returns the ID of the stream with the given zero-based index.

@@ -4,12 +4,14 @@ use std::fmt;
 
 use comfy_table::{CellAlignment, Table, presets};
 
+use crate::log::{RECYCLING, STRATALOG};
 use crate::report::{Ratio, WorkloadStats};
 use crate::{Metric, Report};
 
 const LEGEND: &str = "Values are medians over the rounds. Rates count records or opens. Latencies are per call, in microseconds.\n\
     The ratio is stratalog's rate divided by the other rate. Its 95% confidence interval is in parentheses,\n\
-    if there are at least six rounds. The result is a tie if that includes 1.";
+    if there are at least six rounds. The result is a tie if that includes 1.\n\
+    Any peers that recycle, and their control, are compared with stratalog-recycling.";
 
 pub(crate) fn text(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if let Some(machine) = &report.machine {
@@ -20,6 +22,11 @@ pub(crate) fn text(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         table.load_style(presets::NOTHING).add_rows(rows(workload));
         table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
         writeln!(f, "{}, {} rounds\n{}", title(workload), workload.rounds, table.trim_fmt())?;
+        for log in [STRATALOG.name, RECYCLING.name] {
+            if let Some((peer, ratio)) = workload.best_peer(log) {
+                writeln!(f, " Best peer of {log}: {peer}, {}", format_ratio(ratio))?;
+            }
+        }
         writeln!(f)?;
     }
     writeln!(f, "{LEGEND}")

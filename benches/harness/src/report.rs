@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::log::STRATALOG;
+use crate::log::{RECYCLING, RECYCLING_CONTROL, STRATALOG};
 use crate::{Machine, chart, render};
 
 /// The largest probability that a confidence interval misses the true median.
@@ -141,25 +141,52 @@ pub(crate) struct WorkloadStats {
 
 impl WorkloadStats {
     fn new(name: &str, record_bytes: usize, samples: &[&Sample]) -> Self {
-        let log_rates = samples
-            .iter()
-            .filter(|sample| sample.engine == STRATALOG.name && sample.metric == Metric::Rate)
-            .map(|sample| (sample.round, sample.value))
-            .collect();
+        let rates = |engine: &str| {
+            samples
+                .iter()
+                .filter(|sample| sample.engine == engine && sample.metric == Metric::Rate)
+                .map(|sample| (sample.round, sample.value))
+                .collect()
+        };
         let engines = group_by(samples.iter().copied(), |sample| &sample.engine)
             .into_iter()
-            .map(|(name, samples)| EngineStats::new(name, &samples, &log_rates))
+            .map(|(name, samples)| EngineStats::new(name, &samples, &rates(reference(name))))
             .collect();
         let rounds = group_by(samples.iter().copied(), |sample| sample.round).len();
         Self { name: name.to_owned(), record_bytes, rounds, engines }
     }
+
+    /// Returns the peer with the lowest ratio, if several are compared with the engine named `log`.
+    pub(crate) fn best_peer(&self, log: &str) -> Option<(&str, &Ratio)> {
+        let peers: Vec<_> = self
+            .engines
+            .iter()
+            .filter(|engine| is_peer(&engine.name) && reference(&engine.name) == log)
+            .filter_map(|engine| Some((engine.name.as_str(), engine.ratio.as_ref()?)))
+            .collect();
+        if peers.len() < 2 {
+            return None;
+        }
+        peers.into_iter().min_by(|(_, a), (_, b)| a.median.total_cmp(&b.median))
+    }
+}
+
+/// Returns whether `engine` is neither a variant of stratalog nor a baseline. Recorded samples have only its name.
+fn is_peer(engine: &str) -> bool {
+    !["stratalog", "baseline", "plain-file", "empty"].iter().any(|prefix| engine.starts_with(prefix))
+}
+
+/// Returns the variant of stratalog that `engine` is compared with.
+fn reference(engine: &str) -> &'static str {
+    let is_recycling_peer = is_peer(engine) && engine.ends_with("-recycling");
+    if is_recycling_peer || engine == RECYCLING_CONTROL.name { RECYCLING.name } else { STRATALOG.name }
 }
 
 #[derive(Debug)]
 pub(crate) struct EngineStats {
     pub(crate) name: String,
     pub(crate) metrics: BTreeMap<Metric, Summary>,
-    /// Stratalog's rate divided by this engine's rate in the same round.
+    /// The rate of the [`reference()`] divided by this engine's rate in the same round.
     pub(crate) ratio: Option<Ratio>,
 }
 
@@ -286,6 +313,24 @@ mod tests {
         ]);
         let report = Report::new(None, &samples);
         assert_eq!(report.workloads[0].engines[1].ratio, Some(Ratio { median: 2.0, interval: None }));
+    }
+
+    #[test]
+    fn best_peer_has_the_lowest_ratio_of_its_group() {
+        let samples = samples(&[
+            ("stratalog", Metric::Rate, &[4.0]),
+            ("stratalog-no-recycling", Metric::Rate, &[3.0]),
+            ("baseline", Metric::Rate, &[9.0]),
+            ("sqlite", Metric::Rate, &[1.0]),
+            ("sqlite-grouped", Metric::Rate, &[2.0]),
+            ("stratalog-recycling", Metric::Rate, &[9.0]),
+            ("okaywal-recycling", Metric::Rate, &[6.0]),
+            ("raft-engine-recycling", Metric::Rate, &[3.0]),
+        ]);
+        let report = Report::new(None, &samples);
+        let best = |log| report.workloads[0].best_peer(log).map(|(name, ratio)| (name, ratio.median));
+        assert_eq!(best("stratalog"), Some(("sqlite-grouped", 2.0)));
+        assert_eq!(best("stratalog-recycling"), Some(("okaywal-recycling", 1.5)));
     }
 
     /// The expected ranks are those in tables of the sign test.

@@ -37,6 +37,7 @@ pub(crate) const ALL: &[EngineInfo] = &[
     log::POSITIONED,
     log::SUBSCRIBED,
     log::RECYCLING,
+    log::RECYCLING_CONTROL,
     okaywal::RECYCLING,
     raft_engine::RECYCLING,
     baseline::OVERWRITE,
