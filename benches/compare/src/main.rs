@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::RangedU64ValueParser;
@@ -42,7 +42,8 @@ struct Args {
     /// Include only these engines
     #[arg(long, value_delimiter = ',', value_parser = engines::find)]
     engines: Vec<EngineInfo>,
-    /// Record sizes in bytes. The ingest workloads always use real records of about 2048 [default: 2048, or sizes that suit the workload]
+    /// Record sizes in bytes. The ingest workloads always use real records of about 2048, and the queues of small records use 100
+    /// [default: 2048, or sizes that suit the workload]
     #[arg(long, value_delimiter = ',',
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=262_144))]
     record_bytes: Vec<usize>,
@@ -123,9 +124,9 @@ impl Args {
     fn record_sizes(&self, workload: Workload) -> &[usize] {
         match workload {
             Workload::Ingest { .. } | Workload::RecycledRecovery(_) => &[ingest::RECORD_BYTES],
+            Workload::Queue { purge_interval: 32.., .. } => &[100],
             _ if !self.record_bytes.is_empty() => &self.record_bytes,
             Workload::DurableBatches => &[256, 2048, 6656],
-            Workload::Queue { purge_interval: 32.., .. } => &[100],
             _ => &[2048],
         }
     }
@@ -199,6 +200,7 @@ fn run(args: &Args) -> Result<()> {
     }
 
     create_dir(&args.out)?;
+    let mut failures = Vec::new();
     let report = if let Some(path) = &args.from_csv {
         Report::new(None, &args.recorded_samples(path)?)
     } else {
@@ -211,7 +213,7 @@ fn run(args: &Args) -> Result<()> {
         create_dir(&args.dir)?;
         let machine = Machine::detect(&args.dir);
         ensure!(!machine.in_memory, "{} is in memory; choose a disk with --dir", args.dir.display());
-        Report::new(Some(machine), &measure(args, &workloads, &engines)?)
+        Report::new(Some(machine), &measure(args, &workloads, &engines, &mut failures)?)
     };
     write_file(&args.out.join("throughput.svg"), &report.throughput_svg()?)?;
     if let Some(svg) = report.recovery_svg()? {
@@ -224,10 +226,17 @@ fn run(args: &Args) -> Result<()> {
     if args.quick {
         eprintln!("warning: results from --quick are not meaningful");
     }
+    ensure!(failures.is_empty(), "these workloads failed: {}", failures.join(", "));
     Ok(())
 }
 
-fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Result<Vec<Sample>> {
+/// Runs the workloads. One that fails is added to `failures`, so that it does not cost the rest of a long run.
+fn measure(
+    args: &Args,
+    workloads: &[Workload],
+    engines: &[EngineInfo],
+    failures: &mut Vec<String>,
+) -> Result<Vec<Sample>> {
     let settings = args.settings()?;
     // A cold replay and a recovery keep the data of all engines at once, and some store it twice.
     let recovery_bytes = workloads.iter().filter_map(|&workload| {
@@ -253,13 +262,22 @@ fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Resul
                 .with_context(|| format!("{} failed the sync check", engine.name))?;
         }
     }
+    let start = Instant::now();
     let mut samples = Vec::new();
     for &workload in workloads {
         for &record_bytes in args.record_sizes(workload) {
             let data = Dataset::new(record_bytes);
             let runner = Runner { dir: dir.path(), data, settings };
-            eprintln!("Running {workload} with {record_bytes}-byte records");
-            samples.extend(runner.run(workload, engines)?);
+            let seconds = start.elapsed().as_secs();
+            eprintln!("[{seconds:4} s] Running {workload} with {record_bytes}-byte records");
+            match runner.run(workload, engines) {
+                Ok(measured) => samples.extend(measured),
+                Err(error) => {
+                    eprintln!("error: {error:#}");
+                    failures.push(workload.to_string());
+                    continue;
+                }
+            }
             // Save after every workload so that an interrupted run keeps its results.
             write_csv(&args.out.join("rounds.csv"), &samples)?;
         }

@@ -83,12 +83,14 @@ pub fn read_csv(path: &Path) -> Result<Vec<Sample>> {
 /// Writes a header and one row per sample, replacing any existing file.
 ///
 /// # Errors
-/// Fails if the file cannot be written.
+/// Fails if the file cannot be written. An existing file is then unchanged.
 pub fn write_csv(path: &Path, samples: &[Sample]) -> Result<()> {
     let context = || format!("failed to write {}", path.display());
-    let mut writer = csv::Writer::from_path(path).with_context(context)?;
+    let temporary = path.with_extension("csv.tmp");
+    let mut writer = csv::Writer::from_path(&temporary).with_context(context)?;
     samples.iter().try_for_each(|sample| writer.serialize(sample)).with_context(context)?;
-    writer.flush().with_context(context)
+    writer.flush().with_context(context)?;
+    std::fs::rename(&temporary, path).with_context(context)
 }
 
 /// The results of a run. `Display` renders them as text.
