@@ -46,7 +46,7 @@ pub enum ReadMode {
     /// records that have been read from it; see [`DiskStorage`](crate::storage::DiskStorage#mapped-files).
     ///
     /// Files that cannot be mapped safely are accessed as in [`Positioned`](Self::Positioned). These include all files
-    /// on Windows, and those of a read-only log on a network or FUSE file system.
+    /// on Windows, and those of a read-only log on a network or stacked file system, such as NFS, FUSE or overlayfs.
     #[default]
     Mapped,
     /// Reads with `pread` and writes with `pwrite`. The log never accesses a mapped file, so it cannot raise

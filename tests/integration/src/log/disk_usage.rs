@@ -57,7 +57,8 @@ fn preallocation_follows_the_write_rate_and_loses_no_record() {
         for round in 0..3 {
             append(&log, round * 20..round * 20 + 20, 1);
             log.run_maintenance().unwrap();
-            pause(&disk);
+            // That is a megabyte a second.
+            disk.set_clock(disk.unix_micros() + 2_000_000);
         }
         assert!(usage(&log).preallocated_bytes > 30 * MIB, "{:?}", usage(&log));
         become_idle(&log, &disk);

@@ -176,6 +176,26 @@ fn idle_or_slow_log_erases_recycled_files() {
 }
 
 #[test]
+fn erasing_gives_up_no_space_that_appends_need() {
+    let storage = SimulatedStorage::new(1);
+    let log = open_with_recycled_secret(&storage);
+    storage.set_capacity(Some(0));
+    storage.set_clock(storage.unix_micros() + 3_600_000_000);
+    assert!(log.run_maintenance().is_err(), "the witness file should not fit");
+    assert_eq!(files_with_secret(&storage), [""; 0]);
+    (0..10).for_each(|_| _ = log.stream("kept").append([[7; 6_000]]).unwrap());
+}
+
+#[test]
+fn rare_maintenance_does_not_make_a_slow_log_look_busy() {
+    let storage = SimulatedStorage::new(1);
+    let log = open_with_recycled_secret(&storage);
+    storage.set_clock(storage.unix_micros() + 3_600_000_000);
+    log.run_maintenance().unwrap();
+    assert_eq!(files_with_secret(&storage), [""; 0]);
+}
+
+#[test]
 fn idle_log_deletes_freed_files_until_it_is_busy_again() {
     let storage = SimulatedStorage::new(1);
     let log = open(&manual_options(), &storage);
@@ -200,4 +220,17 @@ fn busy_log_overwrites_every_recycled_file() {
         fill_segment(&log, "kept");
     }
     assert_eq!(files_with_secret(&storage), [""; 0]);
+}
+
+#[test]
+fn erasing_the_end_of_a_file_keeps_its_start_and_its_length() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = stratalog::storage::DiskStorage::existing(directory.path()).unwrap();
+    for storage in [&disk as &dyn Storage, &MemoryStorage::new(), &SimulatedStorage::new(1)] {
+        let file = storage.create("file", 300_000).unwrap();
+        file.write_at(&vec![7; 300_000], 0).unwrap();
+        file.erase_from(400_000).unwrap();
+        file.erase_from(8_192).unwrap();
+        assert!(read_files(storage)["file"] == [vec![7; 8_192], vec![0; 291_808]].concat());
+    }
 }

@@ -13,7 +13,7 @@
 //! because a frame's checksum is seeded with the salt and the frame's position.
 
 use std::collections::VecDeque;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -104,17 +104,13 @@ impl SegmentAllocator {
         self.recycled.truncate(storage, 0) || had_spare
     }
 
-    /// Replaces a recycled spare with a new file, because it may still contain purged records.
+    /// Erases the purged records in a recycled spare, or deletes the file if that fails.
     pub(crate) fn erase_spare(&self, storage: &dyn Storage) -> Result<()> {
         let mut slot = self.spare.lock();
-        if self.stopped.load(Ordering::Relaxed) || slot.as_ref().is_some_and(|spare| !spare.is_recycled()) {
-            return Ok(());
-        }
-        // A failed roll leaves the file behind although the slot is empty.
-        file_ops::remove(storage, SPARE)?;
-        if let Some(capacity) = slot.take().map(|spare| spare.capacity) {
-            // Without a spare, the next roll allocates its own file and reports any error.
-            *slot = self.create_spare(storage, capacity).ok();
+        *slot = slot.take().and_then(|spare| spare.erase().ok());
+        // A failed roll also leaves the file behind although the slot is empty.
+        if slot.is_none() && !self.stopped.load(Ordering::Relaxed) {
+            file_ops::remove(storage, SPARE)?;
         }
         Ok(())
     }
@@ -190,6 +186,17 @@ impl SpareFile {
     /// Returns whether the file contains stale data from a freed segment instead of zeros.
     pub(crate) fn is_recycled(&self) -> bool {
         self.written_bytes > 0
+    }
+
+    /// Makes a recycled file as good as a new one. Replacing it would let another program take its space.
+    fn erase(self) -> io::Result<SpareFile> {
+        if self.is_recycled() {
+            self.file.erase_from(DATA_START)?;
+            // The header goes last, because it tells the next session whether the file has stale data.
+            self.file.sync()?;
+            self.file.write_at(&[0; SEGMENT_HEADER_BYTES], 0)?;
+        }
+        Ok(SpareFile { written_bytes: 0, ..self })
     }
 
     /// Shrinks the file to at most `capacity` bytes. Errors are ignored, because they only waste space.
@@ -384,8 +391,12 @@ impl RecycledFiles {
         self.is_paused.store(false, Ordering::SeqCst);
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::SeqCst)
+    }
+
     fn accepts_files(&self) -> bool {
-        !self.is_paused.load(Ordering::SeqCst) && self.suspended.load(Ordering::SeqCst) == 0
+        !self.is_paused() && self.suspended.load(Ordering::SeqCst) == 0
     }
 
     /// Moves a segment's file into the pool if it is `capacity` bytes long and the pool has fewer than `max`
@@ -441,7 +452,11 @@ impl RecycledFiles {
     /// Takes the oldest file, so that none keeps its purged records for long, and renames it to [`SPARE`].
     pub(crate) fn take(&self, storage: &dyn Storage, capacity: u64) -> Option<SpareFile> {
         let (name, spare) = self.files.lock().pop_front_if(|(_, spare)| spare.capacity >= capacity)?;
-        storage.rename(&name, SPARE).is_ok().then_some(spare)
+        if storage.rename(&name, SPARE).is_err() {
+            let _ = storage.remove(&name);
+            return None;
+        }
+        Some(spare)
     }
 }
 

@@ -50,8 +50,7 @@ pub(crate) fn pace_recycling(store: &SegmentStore, appender: &Appender, recent_b
         return Ok(());
     }
     store.allocator.recycled.pause(store.storage());
-    store.allocator.erase_spare(store.storage())?;
-    idle::truncate_stale(appender)
+    store.allocator.erase_spare(store.storage()).and(idle::erase_stale(appender))
 }
 
 /// Gives back the space that a log does not need if it writes `recent_bytes` per [`RATE_PERIOD`].
@@ -95,10 +94,12 @@ pub(crate) struct WriteRate {
 }
 
 impl WriteRate {
-    /// Starts a period, or ends one that has elapsed. Returns its bytes, unless the log was idle before it.
+    /// Starts a period, or ends one that has elapsed. Returns its bytes per [`RATE_PERIOD`], unless the log was
+    /// idle before it.
     pub(crate) fn update(&mut self, now_micros: i64, written: u64) -> Option<u64> {
         let (start, written_before) = *self.period.get_or_insert((now_micros, written));
-        if Duration::from_micros(now_micros.abs_diff(start)) < RATE_PERIOD {
+        let elapsed = Duration::from_micros(now_micros.abs_diff(start));
+        if elapsed < RATE_PERIOD {
             return None;
         }
         let bytes = written - written_before;
@@ -107,7 +108,8 @@ impl WriteRate {
         if bytes == 0 {
             self.idle_at = written;
         }
-        (!was_idle).then_some(bytes)
+        // If the application runs maintenance, a period can be much longer.
+        (!was_idle).then_some((bytes as f64 / elapsed.div_duration_f64(RATE_PERIOD)) as u64)
     }
 
     /// Returns the time until the current period ends.

@@ -45,35 +45,32 @@ pub(super) fn fill(appender: &Appender, state: WriteGuard<'_>) {
     });
 }
 
-/// Truncates the active segment to `unused_bytes` of free space, if it has more than twice as much.
+/// Truncates the active segment to `unused_bytes` of free space, if it has more than twice as much and
+/// no group is in flight. Errors are ignored, because they only waste that space.
 pub(crate) fn truncate_active(appender: &Appender, unused_bytes: u64) -> Result<()> {
-    let state = appender.lock_running()?;
-    let has_excess = |tail: &WritePosition| tail.capacity - tail.position > 2 * unused_bytes;
-    if let Some(tail) = state.target.position.filter(has_excess) {
-        truncate(appender, state, tail.position + unused_bytes);
-    }
-    Ok(())
-}
-
-/// Truncates the active segment where the stale data of a recycled file begins, if it has any.
-pub(crate) fn truncate_stale(appender: &Appender) -> Result<()> {
-    let state = appender.lock_running()?;
-    if let Some(start) = state.target.active.as_ref().and_then(|active| active.stale.start()) {
-        truncate(appender, state, start);
-    }
-    Ok(())
-}
-
-/// Truncates the active segment to `capacity`, unless a group is in flight. Errors are ignored, because no record
-/// depends on it, and sealing or closing the segment tries again.
-fn truncate(appender: &Appender, mut state: WriteGuard<'_>, capacity: u64) {
-    if state.is_idle()
-        && let Some(tail) = &mut state.target.position
-    {
-        tail.capacity = tail.capacity.min(capacity);
+    let mut state = appender.lock_running()?;
+    let is_idle = state.is_idle();
+    let has_excess = |tail: &&mut WritePosition| tail.capacity - tail.position > 2 * unused_bytes;
+    if let Some(tail) = state.target.position.as_mut().filter(|tail| is_idle && has_excess(tail)) {
+        let capacity = tail.position + unused_bytes;
+        tail.capacity = capacity;
         with_active_segment(appender, state, |active| active.truncate(capacity).or(Ok(())));
         drop(appender.delegate(appender.drive(appender.lock(), Caller::Opportunistic)));
     }
+    Ok(())
+}
+
+/// Erases the stale data in the active segment, if it has any and no group is in flight.
+pub(crate) fn erase_stale(appender: &Appender) -> Result<()> {
+    let state = appender.lock_running()?;
+    if state.is_idle() && state.target.active.as_ref().is_some_and(|active| active.stale.start().is_some()) {
+        with_active_segment(appender, state, |active| {
+            active.erase_stale();
+            Ok(())
+        });
+        drop(appender.delegate(appender.drive(appender.lock(), Caller::Opportunistic)));
+    }
+    Ok(())
 }
 
 /// Modifies the file of an idle log. Becoming the leader keeps other threads away from it. `modify` must

@@ -44,13 +44,11 @@ impl StaleData {
         self.0.end = self.0.end.min(len);
     }
 
-    /// Replaces the stale data of a finished segment with a hole. The file keeps its size, so it can be recycled again.
+    /// Replaces all the stale data with zeros.
     pub(super) fn erase(&mut self, file: &dyn StorageFile) -> io::Result<()> {
-        let Range { start, end } = std::mem::take(&mut self.0);
-        // A failed write has truncated the file already.
-        if start < end && file.size()? == end {
-            file.set_len(start)?;
-            file.set_len(end)?;
+        if let Some(start) = self.start() {
+            file.erase_from(start)?;
+            self.0.end = start;
         }
         Ok(())
     }

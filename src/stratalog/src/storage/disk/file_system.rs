@@ -21,23 +21,26 @@ const EXT4: u32 = 0xEF53;
 
 const XFS: u32 = 0x5846_5342;
 
+const BTRFS: u32 = 0x9123_683E;
+
+const ZFS: u32 = 0x2FC1_2FC1;
+
 /// overlayfs, which containers commonly layer on top of ext4.
 const OVERLAY: u32 = 0x794C_7630;
 
-/// File systems that can show a directory of another file system, without passing locks on to it. virtiofs reports
-/// itself as FUSE.
-const REMOTE: [(u32, &str); 6] = [
+/// Names of file systems that may lack a required feature, for error messages.
+const NAMES: [(u32, &str); 10] = [
+    (0x0000_4D44, "vfat"),
+    (0x2011_BAB0, "exfat"),
+    (0x5346_544E, "ntfs"),
     (0x0000_6969, "nfs"),
     (0xFF53_4D42, "cifs"),
     (0xFE53_4D42, "smb"),
     (0x0102_1997, "9p"),
     (0x6573_5546, "fuse"),
     (0x786F_4256, "vboxsf"),
+    (0x0000_9FA0, "proc"),
 ];
-
-/// Names of other file systems that may lack a required feature, for error messages.
-const NAMES: [(u32, &str); 4] =
-    [(0x0000_4D44, "vfat"), (0x2011_BAB0, "exfat"), (0x5346_544E, "ntfs"), (0x0000_9FA0, "proc")];
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FileSystem(Option<u32>);
@@ -51,8 +54,10 @@ impl FileSystem {
         self.0.is_some_and(|kind| OVERWRITES_IN_PLACE.contains(&kind))
     }
 
-    pub(super) fn is_remote(self) -> bool {
-        REMOTE.iter().any(|(kind, _)| self.0 == Some(*kind))
+    /// Returns `true` if the files may belong to another file system, to which locks are not passed on. NFS, FUSE and
+    /// overlayfs are examples. Only Linux reports the type.
+    pub(super) fn may_be_stacked(self) -> bool {
+        !self.overwrites_in_place() && !matches!(self.0, Some(BTRFS | ZFS) | None)
     }
 
     /// Returns `true` if a write to a preallocated block never needs more space. Otherwise a write through a
@@ -97,7 +102,7 @@ impl FileSystem {
 
 impl fmt::Display for FileSystem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.map(|kind| (kind, NAMES.iter().chain(&REMOTE).find(|(number, _)| *number == kind))) {
+        match self.0.map(|kind| (kind, NAMES.iter().find(|(number, _)| *number == kind))) {
             Some((_, Some((_, name)))) => f.write_str(name),
             Some((kind, None)) => write!(f, "type {kind:#x}"),
             None => f.write_str("unknown type"),

@@ -67,7 +67,7 @@ impl DiskStorage {
     /// Returns `false` if a writer elsewhere could recycle a file that is open here. Copied records stay intact then,
     /// and further reads fail their checksums.
     fn may_map(&self) -> bool {
-        !self.file_system().is_remote() || matches!(*self.lock_state.lock(), LockState::Held(_))
+        !self.file_system().may_be_stacked() || matches!(*self.lock_state.lock(), LockState::Held(_))
     }
 
     fn create_file(&self, name: &str) -> io::Result<File> {
