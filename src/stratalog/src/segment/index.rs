@@ -9,7 +9,7 @@ use crate::format::index::{Entries, Index, IndexEntry, RawEntry, Run};
 use crate::ids::StreamId;
 
 /// The minimum distance in bytes between entries of the sparse SeqId index.
-const INDEX_INTERVAL: u64 = 256;
+pub(super) const INDEX_INTERVAL: u64 = 256;
 
 /// The index of an open segment.
 #[derive(Debug)]
