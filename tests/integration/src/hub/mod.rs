@@ -2,6 +2,7 @@
 
 mod batch_stream;
 mod collections;
+mod cursor_syncs;
 mod cursors;
 mod dead_letters;
 mod durability;

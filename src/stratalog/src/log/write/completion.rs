@@ -87,6 +87,10 @@ impl Ticket {
         self.seq
     }
 
+    pub(crate) fn belongs_to(&self, group: &Arc<GroupCompletion>) -> bool {
+        Arc::ptr_eq(&self.group, group)
+    }
+
     pub(crate) fn try_result(&self) -> Option<Result<()>> {
         self.group.state.lock().outcome.as_ref().map(|outcome| outcome.result_for(self.seq))
     }

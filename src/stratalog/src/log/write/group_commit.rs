@@ -334,10 +334,54 @@ impl Appender {
 
     /// Commits control records in one group, in a new segment if `new_segment` is set. Returns the last
     /// SeqId.
+    pub(crate) fn commit_controls(&self, controls: &[Control], new_segment: bool) -> Result<u64> {
+        self.write_controls(controls, new_segment, |ticket, state| self.commit(ticket, state))
+    }
+
+    /// Like [`commit_controls`](Self::commit_controls), for the advances and purges that store a consumer's progress.
+    /// While producers are appending, these [leave the sync](super::group_delay) to the next batch.
+    pub(crate) fn commit_progress(&self, controls: &[Control]) -> Result<u64> {
+        self.write_controls(controls, false, |ticket, mut state| {
+            state.group.has_progress = true;
+            if !state.deferral.expects_batch() {
+                return self.commit(ticket, state);
+            }
+            // One thread watches the deadline for the whole group.
+            let is_first = state.group.deferred_tickets == 0;
+            state.group.deferred_tickets += controls.len();
+            if is_first {
+                state = self.await_next_batch(ticket, state);
+            }
+            drop(state);
+            ticket.wait()
+        })
+    }
+
+    /// Blocks until a leader has taken the group of a deferred ticket, and leads it if no batch arrives in time.
+    fn await_next_batch<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
+        while ticket.belongs_to(&state.group.completion) {
+            if state.leader.has_leader() {
+                state.wait(&self.group_finished);
+            } else if let Some(deadline) = state.deferral.deadline() {
+                state.wait_until(&self.group_finished, deadline);
+            } else {
+                state.group.deferred_tickets = 0;
+                return self.drive(state, Caller::Opportunistic);
+            }
+        }
+        state
+    }
+
+    /// Stages control records, each with a ticket, and calls `commit` with the last one. Returns its SeqId.
     ///
     /// If the volume is full, the whole group fails. Control records are idempotent, so they are then
     /// retried in a group that has no batches and may use the reserved disk space.
-    pub(crate) fn commit_controls(&self, controls: &[Control], new_segment: bool) -> Result<u64> {
+    fn write_controls<'a>(
+        &'a self,
+        controls: &[Control],
+        new_segment: bool,
+        commit: impl Fn(&Ticket, WriteGuard<'a>) -> Result<()>,
+    ) -> Result<u64> {
         let mut attempts = 1;
         loop {
             let mut state = self.lock_running()?;
@@ -351,7 +395,7 @@ impl Appender {
                 last = Some(state.stage_control(control.clone(), self.stamp(), new_salt)?);
             }
             let Some((seq, ticket)) = last else { return Ok(0) };
-            match self.commit(&ticket, state) {
+            match commit(&ticket, state) {
                 Err(error)
                     if self.store.reserve.can_recover_from(&error) && attempts < MAX_CONTROL_ATTEMPTS =>
                 {
@@ -508,7 +552,7 @@ impl Appender {
     /// may be this thread.
     pub(crate) fn commit_unassisted(&self, ticket: &Ticket) -> Result<()> {
         let mut state = self.lock();
-        while ticket.try_result().is_none() && !state.is_idle() {
+        while ticket.try_result().is_none() && (state.leader.has_leader() || state.needs_leader()) {
             if state.leader.has_leader() {
                 state.wait(&self.group_finished);
             } else {
@@ -646,6 +690,12 @@ impl Appender {
         state.leader.end(group.blocked_threads + state.group.blocked_threads);
         if let Some(time) = progress.sync_time {
             state.sync_time = (state.sync_time * 7 + time) / 8;
+            if group.records > 0 {
+                state.deferral.record_batches(state.sync_time);
+            }
+            if group.has_progress {
+                state.deferral.record_progress(group.records + state.group.records > 0);
+            }
             if group.records > 0 || !group.controls.is_empty() {
                 idle::begin_pause(self, state);
             }

@@ -8,8 +8,17 @@
 //! leads. If they do not all arrive within the *group delay*, a fraction of the average sync time, the
 //! background committer leads instead. If no thread arrives during a delay, the delay is disabled for
 //! an exponentially growing number of groups.
+//!
+//! # A consumer's progress
+//!
+//! A sync that holds only the advance of a cursor, or a purge, makes a lone producer wait twice as long. While
+//! producers are appending, such records are therefore *deferred*: they are staged, but their thread neither leads nor
+//! counts as a waiter, and the next batch commits them. If no batch is staged within one sync time of the last
+//! one's commit, they commit by themselves. [`Deferral`] makes these decisions.
 
 use std::time::Duration;
+
+use crate::sync::Instant;
 
 /// With more waiters than this, appending threads delegate to the committer even while the delay is backed
 /// off.
@@ -17,6 +26,9 @@ const DELEGATION_THRESHOLD: usize = 3;
 
 /// The group delay is the average sync time divided by this value.
 const SYNC_TIME_DIVISOR: u32 = 4;
+
+/// Limits a deferral, because one stalled sync inflates the average sync time.
+const MAX_DEFERRAL: Duration = Duration::from_millis(100);
 
 /// Tracks whether there is a leader, and how many threads to expect in the next group.
 #[derive(Debug, Default)]
@@ -104,6 +116,39 @@ impl LeaderState {
     }
 }
 
+/// Decides whether a consumer's progress waits for the next batch, and for how long.
+#[derive(Debug, Default)]
+pub(crate) struct Deferral {
+    /// Whether the last commit of progress shared its sync with a batch, or delayed one.
+    ///
+    /// A recent batch does not suffice, because its producer may be waiting for the consumer.
+    expects_batch: bool,
+    /// When to stop waiting for the next batch.
+    deadline: Option<Instant>,
+}
+
+impl Deferral {
+    /// Records that a group with batches has been synced.
+    pub(crate) fn record_batches(&mut self, sync_time: Duration) {
+        self.deadline = Some(Instant::now() + sync_time.min(MAX_DEFERRAL));
+    }
+
+    /// Records that progress has been synced, and whether a batch was staged with it or during its sync.
+    pub(crate) fn record_progress(&mut self, met_batch: bool) {
+        self.expects_batch = met_batch;
+    }
+
+    /// Returns whether progress that is staged now is deferred.
+    pub(crate) fn expects_batch(&self) -> bool {
+        self.expects_batch
+    }
+
+    /// Returns until when deferred progress waits on a log without a leader, or `None` if it must commit now.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadline.filter(|deadline| Instant::now() < *deadline)
+    }
+}
+
 /// Exponential backoff for unsuccessful delays, measured in groups.
 #[derive(Debug, Default)]
 struct DelayBackoff {
@@ -138,6 +183,26 @@ mod tests {
         state.begin();
         state.end(waiters);
         state
+    }
+
+    #[test]
+    fn progress_is_deferred_only_after_it_has_met_a_batch() {
+        let mut deferral = Deferral::default();
+        for met_batch in [false, true, false] {
+            deferral.record_progress(met_batch);
+            deferral.record_batches(SYNC_TIME);
+            assert_eq!(deferral.expects_batch(), met_batch);
+        }
+    }
+
+    #[test]
+    fn deferral_ends_soon_after_the_last_batch() {
+        let mut deferral = Deferral::default();
+        assert_eq!(deferral.deadline(), None);
+        deferral.record_batches(Duration::from_secs(3_600));
+        assert!(deferral.deadline() <= Some(Instant::now() + MAX_DEFERRAL));
+        deferral.record_batches(Duration::ZERO);
+        assert_eq!(deferral.deadline(), None);
     }
 
     #[test]
