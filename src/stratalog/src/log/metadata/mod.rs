@@ -95,10 +95,18 @@ impl Metadata {
         self.control.write()
     }
 
-    /// Applies committed control records. Must be called before their tickets are completed.
+    /// Applies committed control records.
     pub(crate) fn apply(&self, controls: &[(u64, Control)]) {
+        self.apply_and_publish(controls, || ());
+    }
+
+    /// Applies the control records of a commit, and calls `publish` to make its SeqIds visible.
+    ///
+    /// Both happen under the lock, so that no reader sees one without the other. A record would otherwise be visible
+    /// before the name or the fork of its stream, or a deletion before the records that it covers.
+    pub(crate) fn apply_and_publish<T>(&self, controls: &[(u64, Control)], publish: impl FnOnce() -> T) -> T {
         if controls.is_empty() {
-            return;
+            return publish();
         }
         let mut state = self.control.write();
         controls.iter().for_each(|(_, control)| state.apply(control));
@@ -106,6 +114,7 @@ impl Metadata {
             // Under the lock, so that a reader that has seen the new state also sees the new epoch.
             self.bump_purge_epoch();
         }
+        publish()
     }
 
     /// Returns a counter that changes whenever readers must reload their purge points.

@@ -273,8 +273,7 @@ impl Appender {
     /// Appends a batch and blocks until it is committed.
     pub(crate) fn append(&self, append: &Append<'_>) -> Result<Appended> {
         self.check_arguments(append)?;
-        let may_skip_group =
-            !self.syncs_each_group() && append.options.producer.is_none() && append.name.is_none();
+        let may_skip_group = !self.syncs_each_group() && append.options.producer.is_none();
         let direct_write = may_skip_group.then(|| self.direct_write.lock());
         let mut state = self.lock();
         if direct_write.is_some()
@@ -456,13 +455,12 @@ impl Appender {
     ///
     /// A retry is not staged again. It receives a ticket for the original batch.
     fn stage(&self, state: &mut WriteState, append: &Append<'_>) -> Result<(Appended, Ticket)> {
-        let Append { stream, name, batch, options } = *append;
+        let Append { stream, batch, options, .. } = *append;
         if let Some(original) = state.find_retry(append, &self.writer.metadata)? {
             return Ok(original);
         }
         state.check_conditions(append, self.options.max_producers)?;
-        // A deletion may have removed the name since the caller found it stored, or may be about to.
-        let name = name.or(stream.name().filter(|_| state.has_deletion_since_last_batch(&stream.id())));
+        let name = state.name_to_store(append);
         let stream = stream.id();
         self.request_witness(state);
         let stamp = self.stamp();
@@ -735,7 +733,7 @@ impl Appender {
     #[inline]
     fn try_stage_direct(&self, state: &mut WriteState, append: &Append<'_>) -> Result<Option<FrameHeader>> {
         let is_ready = state.stopped.is_none() && !state.target.volume_full && state.is_idle();
-        if !is_ready || append.batch.is_empty() {
+        if !is_ready || append.batch.is_empty() || state.name_to_store(append).is_some() {
             return Ok(None);
         }
         Cancellation::check_current()?;
