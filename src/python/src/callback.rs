@@ -1,19 +1,14 @@
 //! Runs Python functions as subscription callbacks.
 
 use std::cell::Cell;
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use pyo3::exceptions::{PyException, PySystemExit};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
-use stratalog::{ConsumeError, PermanentError, StreamId, StreamName};
+use stratalog::{ConsumeError, Incident, PermanentError, ReportLimit, StreamId, StreamName, SubscriptionId};
 
 use crate::interpreter::{self, Function};
-
-/// The minimum time between two logged exceptions of one callback in one collection.
-const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
@@ -30,12 +25,12 @@ pub(crate) struct Callback {
     function: Function,
     /// Set if the subscription is inline.
     interrupt: Option<Arc<Interrupt>>,
-    logged_at: Mutex<HashMap<StreamId, Instant>>,
+    reports: Arc<ReportLimit>,
 }
 
 impl Callback {
     pub(crate) fn new(function: Py<PyAny>, interrupt: Option<Arc<Interrupt>>) -> Self {
-        Callback { function: Function(Some(function)), interrupt, logged_at: Mutex::default() }
+        Callback { function: Function(Some(function)), interrupt, reports: Arc::default() }
     }
 
     /// Calls the function on behalf of `collection`. An exception is returned, so that the subscription retries or
@@ -45,14 +40,12 @@ impl Callback {
         collection: &StreamName,
         args: impl for<'py> IntoPyObject<'py, Target = PyTuple>,
     ) -> Result<(), ConsumeError> {
-        let logged_at = || self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let should_log = logged_at().get(&collection.id()).is_none_or(|time| time.elapsed() >= LOG_INTERVAL);
+        let admit = AdmitReport { limit: Arc::clone(&self.reports), collection: collection.id() };
         let was_running = IS_RUNNING.replace(true);
         let result = Python::try_attach(|py| {
             let invoke = || -> PyResult<Option<(String, bool)>> {
                 let invoke = py.import("stratalog._callbacks")?.getattr("invoke")?;
-                interpreter::call(&invoke, (&self.function.0, args, collection.to_string(), should_log))?
-                    .extract()
+                interpreter::call(&invoke, (&self.function.0, args, collection.to_string(), admit))?.extract()
             };
             match invoke() {
                 Ok(None) => Ok(()),
@@ -71,13 +64,41 @@ impl Callback {
             }
         });
         IS_RUNNING.set(was_running);
-        if should_log && matches!(result, Some(Err(_))) {
-            let mut logged_at = logged_at();
-            logged_at.retain(|_, time| time.elapsed() < LOG_INTERVAL);
-            logged_at.insert(collection.id(), Instant::now());
-        }
         result.unwrap_or_else(|| Err("the interpreter is exiting".into()))
     }
+}
+
+/// Decides whether to log the exception of one call.
+#[pyclass(frozen)]
+struct AdmitReport {
+    limit: Arc<ReportLimit>,
+    collection: StreamId,
+}
+
+#[pymethods]
+impl AdmitReport {
+    /// Returns the text to append to the report, or `None` if the report must be omitted.
+    fn __call__(&self) -> Option<String> {
+        self.limit.admit(self.collection).map(|omissions| omissions.to_string())
+    }
+}
+
+/// Passes the report of a subscription to Python's logger.
+pub(crate) fn report(incident: Incident, id: &SubscriptionId, collection: &StreamName, error: &str) {
+    let function = match incident {
+        // `Callback` has logged it, with its traceback.
+        Incident::CallbackFailure => return,
+        Incident::LogFailure => "report_failure",
+        Incident::Stop => "report_stop",
+    };
+    let was_running = IS_RUNNING.replace(true);
+    Python::try_attach(|py| {
+        let function = py.import("stratalog._callbacks").and_then(|module| module.getattr(function));
+        let arguments = (id.as_str(), collection.to_string(), error);
+        // A failure to log cannot be reported anywhere.
+        let _ = function.and_then(|function| interpreter::call(&function, arguments));
+    });
+    IS_RUNNING.set(was_running);
 }
 
 /// Carries `SystemExit` or `KeyboardInterrupt` from a stream's inline callbacks to the call that awaits them.

@@ -12,7 +12,7 @@ use stratalog::{
 };
 use stratalog_client::ClientOptions;
 
-use crate::callback::Callback;
+use crate::callback;
 use crate::errors::{invalid_argument, unexpected_value};
 use crate::record::LogRecord;
 
@@ -151,7 +151,7 @@ pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     Ok(Start::cursor(name))
 }
 
-/// Parses the options of a subscription, and makes it log its stop.
+/// Parses the options of a subscription, and makes it log its failures and its stop.
 ///
 /// `dead_letter` receives that option's function, and returns the code that calls it with a record and its error.
 pub(crate) fn for_subscription<F>(
@@ -161,12 +161,7 @@ pub(crate) fn for_subscription<F>(
 where
     F: Fn(StreamId, LogRecord, String) -> Result<(), ConsumeError> + Send + Sync + 'static,
 {
-    let report_stop =
-        Callback::new(kwargs.py().import("stratalog._callbacks")?.getattr("report_stop")?.unbind(), None);
-    let options = SubscribeOptions::new().on_stop(move |id, collection, error| {
-        report_stop.call(collection, (id.to_string(), collection.to_string(), error.to_owned()))
-    });
-    Parser::new(kwargs, options)?
+    Parser::new(kwargs, SubscribeOptions::new().on_report(callback::report))?
         .set("start", start, SubscribeOptions::start)?
         .set("end", plain::<Option<u64>>, |options, end| options.end(end.map(SeqId)))?
         .set("id", plain::<Option<String>>, |options, id| id.into_iter().fold(options, SubscribeOptions::id))?

@@ -34,8 +34,8 @@ pub(crate) struct Store(ProcessLocal<Arc<Handle>>);
 /// A cursor's name, SeqId and log offset.
 type CursorTuple = (String, u64, u64);
 
-/// A collection, the state of its subscription, its lag in records and its last error.
-type ProgressTuple = (Stream, String, u64, Option<String>);
+/// A collection, the state of its subscription, its lag in records, its last error and whether it waits for a worker.
+type ProgressTuple = (Stream, String, u64, Option<String>, bool);
 
 /// A stream's ID, name, newest SeqId, and first and next log offsets.
 type StreamTuple = (Uuid, Option<String>, u64, u64, u64);
@@ -257,7 +257,13 @@ impl Store {
         let listed = self.handle()?.run(py, move |handle| handle.find_subscriptions(&id)?.status())?;
         let listed = listed.into_iter().map(|progress| {
             let state = format!("{:?}", progress.state).to_lowercase();
-            (Stream(progress.collection), state, progress.lag_records, progress.last_error)
+            (
+                Stream(progress.collection),
+                state,
+                progress.lag_records,
+                progress.last_error,
+                progress.waiting_for_worker,
+            )
         });
         Ok(listed.collect())
     }

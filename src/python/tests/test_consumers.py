@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, errors
 
-from .conftest import TIMEOUT, wait_until
+from .conftest import TIMEOUT, service, wait_until
 
 FAST: dict[str, Any] = {"initial_backoff": 0.001, "max_backoff": 0.001}
 
@@ -74,6 +74,39 @@ def test_status_and_log_name_each_failing_collection(
     for name in expected:
         assert caplog.text.count(f'failed for collection "{name}"') == 1
     assert 'to collection "rejected" has stopped: PermanentError: no such tenant' in caplog.text
+
+
+def test_log_names_only_a_few_of_many_failing_collections(caplog: pytest.LogCaptureFixture) -> None:
+    with Ingest.ephemeral() as ingest, ingest.subscribe_all(lambda *_: 1 / 0, "c", max_attempts=2) as indexer:
+        for n in range(200):
+            ingest.collection(f"tenant-{n}").append(ids("a"))
+        wait_until(lambda: all(item.state == "stopped" for item in indexer.status))
+    assert caplog.text.count("callback failed") == caplog.text.count("has stopped") == 10
+    assert caplog.text.count("further reports are omitted") == 2
+
+
+def test_hung_sink_gets_64_calls_and_delays_no_append(ingest: Ingest) -> None:
+    release = threading.Event()
+    with ingest.subscribe_all(lambda *_: release.wait(TIMEOUT), "c") as indexer:
+        for n in range(100):
+            ingest.collection(f"tenant-{n}").append(ids("a"))
+        wait_until(lambda: sum(item.waiting_for_worker for item in indexer.status) == 100 - 64)
+        ingest.collection("late").append(ids("a"))
+        release.set()
+        wait_until(lambda: not indexer.status)
+
+
+def test_status_and_log_say_that_the_token_may_not_purge(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "tokens").write_text("write indexer")
+    monkeypatch.setenv("STRATALOG_TOKEN_FILE", str(tmp_path / "tokens"))
+    with service(tmp_path / "log") as address, Ingest.connect(address, token="indexer") as ingest:
+        with ingest.subscribe_all(lambda *_: None, "c", purge=True) as indexer:
+            assert indexer.wait_for("notes", ingest.collection("notes").append(ids("a"))[0], TIMEOUT)
+            [progress] = indexer.status
+    assert progress.state == "retrying" and "failed to purge" in str(progress.last_error)
+    assert caplog.text.count('collection "notes" has failed: failed to purge') == 1
 
 
 @pytest.mark.parametrize("options", [{"start": None}, {"start": 0}, {"start": "c", "inline": True}])

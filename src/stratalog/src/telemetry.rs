@@ -89,9 +89,12 @@
 //! |---|---|
 //! | `ERROR` | Failed commits, failed syncs, background errors and stopped subscriptions |
 //! | `WARN` | Crash recovery, truncated tails, corrupt checkpoints, and retention passing a cursor |
-//! | `WARN` | The failures of a subscription, at most once in 30 seconds |
+//! | `WARN` | The failures of a subscription |
 //! | `INFO` | Deletions |
 //! | `DEBUG` | Clean opens, segment rolls, checkpoints, compactions, purges and retention |
+//!
+//! In 30 seconds, a consumer reports one failed callback for each of at most ten streams, and its next report says how
+//! many were omitted. Its other failures and its stops each have such a limit too. The counters include them all.
 
 use std::fmt::Display;
 

@@ -21,7 +21,10 @@ _ADVICE = "a callback must handle its records before it returns; use Collection.
 
 
 def invoke(
-    callback: Callable[..., object], args: tuple[object, ...], collection: str, should_log: bool
+    callback: Callable[..., object],
+    args: tuple[object, ...],
+    collection: str,
+    admit_report: Callable[[], str | None],
 ) -> tuple[str, bool] | None:
     """Run a callback for the extension. If it fails, return the reason and whether it is permanent."""
     try:
@@ -29,12 +32,20 @@ def invoke(
     except BaseException as error:
         is_interrupt = isinstance(error, (SystemExit, KeyboardInterrupt))
         reaches_caller = is_interrupt and get_ident() == main_thread().ident
-        if should_log and not reaches_caller and not is_thread_abandoned():
-            logger.warning("a subscription callback failed for collection %s", collection, exc_info=True)
+        if not reaches_caller and not is_thread_abandoned() and (omissions := admit_report()) is not None:
+            logger.warning(
+                "a subscription callback failed for collection %s%s", collection, omissions, exc_info=True
+            )
         if is_interrupt:
             raise
         return f"{type(error).__name__}: {error}", isinstance(error, PermanentError)
     return None
+
+
+def report_failure(subscription: str, collection: str, error: str) -> None:
+    """Log that a subscription has failed to start, read, advance its cursor or purge."""
+    if not is_thread_abandoned():
+        logger.warning("subscription %s to collection %s has failed: %s", subscription, collection, error)
 
 
 def report_stop(subscription: str, collection: str, error: str) -> None:

@@ -59,7 +59,9 @@ class CommonOptions(TypedDict, total=False):
     """Options for both local and remote logs."""
 
     max_callback_threads: int
-    """The maximum number of threads that run subscription callbacks."""
+    """The maximum number of threads that run subscription callbacks. Defaults to 64.
+
+    A sink must expect this many calls at once. If they all hang, the other subscriptions wait."""
 
 
 class Options(CommonOptions, total=False):

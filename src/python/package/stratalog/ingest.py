@@ -109,6 +109,9 @@ class CollectionProgress(NamedTuple):
     lag_records: int
     """The number of records after the collection's cursor."""
     last_error: str | None
+    """The error that is being retried, which may be that of a purge, or that has stopped the delivery."""
+    waiting_for_worker: bool
+    """Whether delivery is delayed because other callbacks occupy all ``max_callback_threads``."""
 
 
 class Subscriptions(_Subscriber):
@@ -116,7 +119,7 @@ class Subscriptions(_Subscriber):
 
     @property
     def status(self) -> list[CollectionProgress]:
-        """The collections that lag, fail or have stopped. The list is empty if everything is consumed.
+        """The collections that lag, fail or have stopped.
 
         A stopped collection stays stopped until it is deleted or ``subscribe_all`` is called again.
         """
@@ -288,7 +291,7 @@ class Collection(BaseStream):
         """Deliver the collection's records to ``consume`` in order, at least once.
 
         If ``consume`` raises, the batch is retried with backoff for as long as it takes, or until
-        ``max_attempts``. The ``stratalog`` logger receives one exception in 30 seconds, and every stop.
+        ``max_attempts``. The ``stratalog`` logger receives one exception in 30 seconds, and the stop.
         ``PermanentError`` stops the subscription instead. So does returning an awaitable, future or
         generator: the cursor does not advance, and ``status["last_error"]`` gives the reason. ``sys.exit``
         and deleting the collection also stop it.
@@ -362,7 +365,9 @@ class Ingest(BaseLog):
         """Deliver the records of every collection, present and future, to ``consume``.
 
         Each collection has its own order, cursor and retries, as if by ``Collection.subscribe``, so ``consume``
-        runs for several collections at once. One that is deleted and created again is consumed again.
+        runs for up to ``max_callback_threads`` collections at once. A collection that is deleted and created
+        again is consumed again. If someone else moves a collection's cursor, delivery continues from there
+        after the next batch. The logger receives the failures of at most ten collections in 30 seconds.
 
         Once this has returned, the cursor holds back purges in every collection, even in one that is created
         while no consumer is running. It does so until ``retire_cursor`` is called.

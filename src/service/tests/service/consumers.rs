@@ -1,6 +1,6 @@
 //! Consumers and producers in different processes, directly on the backend under test and through the service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
@@ -9,7 +9,9 @@ use std::{env, thread};
 
 use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Subscriptions};
 use stratalog::{Error as LogError, Options, Retention, Start, SubscribeOptions, SubscriptionState};
+use stratalog_client::ClientOptions;
 use stratalog_service::v1::SubmitRequest;
+use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, sized, wait_until};
 
 use crate::support::*;
@@ -118,6 +120,83 @@ fn collections_of_another_process_are_found() {
         wait_until("it ends", || matches!(all.status(), Err(Error::Log(LogError::CursorReset { .. }))));
         assert!(other.collection("late").cursors().unwrap().is_empty());
     });
+}
+
+#[test]
+fn survivor_of_two_consumers_with_one_cursor_misses_nothing() {
+    const ROUNDS: u64 = 10;
+    with_two_handles(|survivor, old| {
+        let (tx, rx) = mpsc::channel();
+        let subscribe = |ingest: &Ingest, sink: Gate| {
+            let tx = tx.clone();
+            let options = SubscribeOptions::from(Start::cursor("c")).purge(true);
+            let all = ingest.subscribe_all(options, move |tenant, entries| {
+                sink.pass();
+                Ok(entries.iter().try_for_each(|entry| tx.send((tenant.id(), entry.log_offset)))?)
+            });
+            all.unwrap()
+        };
+        let tenants = Vec::from_iter((0..8).map(|n| format!("tenant-{n}")));
+        let consume_round = |all: &Subscriptions| {
+            let appended = Vec::from_iter(tenants.iter().map(|tenant| (tenant, append(old, tenant))));
+            for (tenant, last) in appended {
+                assert!(all.wait_for(tenant, last, TIMEOUT).unwrap());
+            }
+        };
+
+        // The old consumer first overtakes the survivor, and then races with it.
+        let sink = Gate::default();
+        sink.close();
+        let surviving = subscribe(survivor, sink.clone());
+        tenants.iter().for_each(|tenant| _ = append(old, tenant));
+        sink.wait_until_blocked();
+        let leaving = subscribe(old, Gate::default());
+        consume_round(&leaving);
+        sink.open();
+        (3..ROUNDS).for_each(|_| consume_round(&leaving));
+        drop(leaving);
+
+        consume_round(&surviving);
+        assert_eq!(surviving.status().unwrap(), []);
+        assert_eq!(BTreeSet::from_iter(rx.try_iter()).len() as u64, tenants.len() as u64 * ROUNDS);
+    });
+}
+
+#[test]
+fn search_for_collections_resumes_after_an_outage() {
+    let log = TestLog::new();
+    let (daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+    let consumer = connect_with_deadline(address, Duration::from_millis(500));
+    let (tx, rx) = mpsc::channel();
+    let subscribe = |_| {
+        let tx = tx.clone();
+        consumer.subscribe_all(Start::cursor("c"), move |tenant, _| Ok(tx.send(tenant.clone())?)).ok()
+    };
+    // A slow machine can miss the deadline.
+    let _all = (0..100).find_map(subscribe).unwrap();
+
+    daemon.signal("STOP");
+    // This outlasts the longest interval between two searches, and the deadline of one.
+    thread::sleep(Duration::from_secs(4));
+    daemon.signal("CONT");
+    append(&connect(address), "new");
+    assert_eq!(rx.recv_timeout(TIMEOUT), Ok("new".into()));
+}
+
+#[test]
+fn status_shows_that_the_token_may_not_purge() {
+    let log = TestLog::new();
+    let tokens = temp_file("write indexer\n");
+    let (_daemon, address) = Daemon::spawn(Daemon::command(&log).env("STRATALOG_TOKEN_FILE", tokens.path()));
+    let ingest = ClientOptions::new().token("indexer").connect(&format!("http://{address}")).unwrap();
+    let options = SubscribeOptions::from(Start::cursor("c")).purge(true);
+    let all = ingest.subscribe_all(options, |_, _| Ok(())).unwrap();
+    assert!(all.wait_for("notes", append(&ingest, "notes"), TIMEOUT).unwrap());
+
+    let progress = all.status().unwrap().remove(0);
+    assert_eq!((progress.state, progress.lag_records), (SubscriptionState::Retrying, 0));
+    let error = progress.last_error.unwrap();
+    assert!(error.contains("failed to purge") && error.contains("admin"), "{error}");
 }
 
 /// Opens a log in which retention purges whatever no cursor protects.

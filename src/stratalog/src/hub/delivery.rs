@@ -6,18 +6,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::Feed;
-use super::options::{Start, StopHook};
+use super::options::Start;
 use super::reader::Records;
+use super::reports::Incident;
 use super::scheduler::{Suspend, Termination, Yield};
 use super::state::HubState;
-use super::subscription::{ConsumeError, Linger, Permanent, Subscription, SubscriptionId, Task};
+use super::subscription::{ConsumeError, Linger, Permanent, Subscription, Task};
 use crate::error::{Error, ErrorKind};
-use crate::ids::{SeqId, StreamName};
+use crate::ids::SeqId;
 use crate::log::Record;
 use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::sync::atomic::Ordering;
 use crate::sync::{Instant, thread_local};
-use crate::telemetry::{self, event};
 
 /// How long a subscription may run before it yields its thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -35,7 +35,7 @@ enum Outcome {
     /// A partial batch is waiting for more records until the given time.
     Lingering(Instant),
     /// The callback or the cursor update failed, which counts towards `max_attempts`.
-    Failed(String),
+    Failed(Incident, String),
     /// A read failed. It is retried with the same backoff, but without a limit.
     Unreadable(String),
     /// User code returned a [`PermanentError`](crate::PermanentError), or the callback has run out of attempts.
@@ -61,7 +61,7 @@ pub(super) fn run(state: &HubState, subscription: &Subscription, target: Option<
     loop {
         let deliver = || deliver_batches(state, subscription, &mut task, &mut records, target, started);
         let outcome = catch_unwind(AssertUnwindSafe(deliver)).unwrap_or_else(|payload| {
-            subscription.record_failed_attempt(describe_panic("the hub", payload));
+            subscription.record_failed_attempt(Incident::LogFailure, describe_panic("the hub", payload));
             Outcome::Terminated(Termination::Stopped)
         });
         // Records and readers pin their segment's memory map, so release them before going idle.
@@ -96,6 +96,12 @@ fn deliver_batches(
         let feed = state.feed.as_ref();
         if let Some(linger) = task.linger.filter(|linger| !linger.is_over(feed, subscription)) {
             return Outcome::Lingering(linger.deadline);
+        }
+        if task.retry_end.is_some()
+            && subscription.is_supervised()
+            && has_cursor_moved(feed, subscription, task)
+        {
+            return displace(subscription);
         }
         let has_lingered = task.linger.take().is_some();
         let result = task.reader.read_batch(feed, task.limits, task.retry_end, records);
@@ -179,6 +185,17 @@ fn check_first_cursor(
     Ok(())
 }
 
+/// Returns whether someone else has moved the cursor. While its callback fails, a subscription makes no advance that
+/// would reveal this.
+fn has_cursor_moved(feed: &dyn Feed, subscription: &Subscription, task: &Task) -> bool {
+    let Start::Cursor(name) = &subscription.options.start else { return false };
+    // The read that follows reports an outage.
+    feed.cursor_state(subscription.stream, name).is_ok_and(|state| {
+        state.generation != task.generation
+            || state.cursor.is_some_and(|cursor| cursor.seq_id > task.reader.position())
+    })
+}
+
 /// Decides whether a newly read batch should wait for more records.
 fn start_linger(
     state: &HubState,
@@ -204,13 +221,13 @@ fn invoke_callback<'a>(
 ) -> Result<(usize, &'a Record), Outcome> {
     let is_last_attempt = subscription.options.retry.is_exhausted(task.attempts.saturating_add(1));
     let result = match call_user_code("the callback", || (task.consume)(records)) {
-        Err(Outcome::Failed(message)) if is_last_attempt => Err(Outcome::Rejected(message)),
+        Err(Outcome::Failed(_, message)) if is_last_attempt => Err(Outcome::Rejected(message)),
         result => result,
     };
     let count = match (result, &task.dead_letter, records) {
         (Err(Outcome::Rejected(message)), Some(hook), [record]) => {
             call_user_code("the dead-letter hook", || hook.0(record, &message))?;
-            subscription.record_error(message);
+            subscription.record_error(Incident::CallbackFailure, message);
             1
         }
         (result, ..) => {
@@ -221,15 +238,16 @@ fn invoke_callback<'a>(
         }
     };
     let last = count.checked_sub(1).and_then(|last| records.get(last));
-    last.map(|last| (count, last))
-        .ok_or_else(|| Outcome::Failed("the callback consumed no records".to_owned()))
+    last.map(|last| (count, last)).ok_or_else(|| {
+        Outcome::Failed(Incident::CallbackFailure, "the callback consumed no records".to_owned())
+    })
 }
 
 fn call_user_code<T>(origin: &str, call: impl FnOnce() -> Result<T, ConsumeError>) -> Result<T, Outcome> {
     let classify = |error: ConsumeError| {
         let mut message = error.to_string();
         let Some(Permanent { cause, always_stops }) = Permanent::find(&error) else {
-            return Outcome::Failed(message);
+            return Outcome::Failed(Incident::CallbackFailure, message);
         };
         // A wrapper may display only its own context.
         let cause = cause.to_string();
@@ -239,8 +257,9 @@ fn call_user_code<T>(origin: &str, call: impl FnOnce() -> Result<T, ConsumeError
         if *always_stops { Outcome::Abandoned(message) } else { Outcome::Rejected(message) }
     };
     // Formatting and dropping the error also run user code, so they happen inside `catch_unwind`.
-    catch_unwind(AssertUnwindSafe(|| call().map_err(classify)))
-        .unwrap_or_else(|payload| Err(Outcome::Failed(describe_panic(origin, payload))))
+    catch_unwind(AssertUnwindSafe(|| call().map_err(classify))).unwrap_or_else(|payload| {
+        Err(Outcome::Failed(Incident::CallbackFailure, describe_panic(origin, payload)))
+    })
 }
 
 fn describe_panic(origin: &str, payload: Box<dyn Any + Send>) -> String {
@@ -255,23 +274,42 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
     task.reader.rewind();
     match error.named(&subscription.name) {
         Error::Closed => Outcome::Terminated(Termination::Closed),
-        Error::Deleted { .. } => stop_deleted(subscription, task),
+        error if is_displacement(subscription, &error) => displace(subscription),
+        Error::Deleted { .. } => stop_deleted(subscription),
         error if error.is_unavailable() => Outcome::Unreachable(error.to_string()),
         // An operator may fix the file, and the cancellation belongs to the caller of an inline delivery.
         error @ (Error::Io { .. } | Error::Cancelled) => Outcome::Unreadable(error.to_string()),
         error if error.kind() == ErrorKind::Retry => Outcome::Unreadable(error.to_string()),
         // Retrying cannot restore corrupt or purged records, and continuing would silently skip them.
         error => {
-            subscription.record_failed_attempt(error.to_string());
+            subscription.record_failed_attempt(Incident::LogFailure, error.to_string());
             Outcome::Terminated(Termination::Stopped)
         }
     }
 }
 
-fn stop_deleted(subscription: &Subscription, task: &mut Task) -> Outcome {
-    task.is_deleted = true;
+fn stop_deleted(subscription: &Subscription) -> Outcome {
     subscription.record_reason(Error::Deleted { stream: subscription.name.clone() }.to_string());
     Outcome::Terminated(Termination::Stopped)
+}
+
+/// Returns whether `error` leaves it to a supervisor to start another subscription from the cursor. That start fails
+/// if retention has purged past the cursor, so no record is skipped.
+fn is_displacement(subscription: &Subscription, error: &Error) -> bool {
+    subscription.is_supervised()
+        && matches!(
+            error,
+            Error::Deleted { .. }
+                | Error::Purged { .. }
+                | Error::CursorReset { .. }
+                | Error::CursorDirection { .. }
+        )
+}
+
+/// Ends a supervised subscription without a report.
+fn displace(subscription: &Subscription) -> Outcome {
+    subscription.displaced.store(true, Ordering::SeqCst);
+    Outcome::Terminated(Termination::Unsubscribed)
 }
 
 /// Stores the consumed position in the subscription's cursor, if an update is pending.
@@ -283,10 +321,11 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
     let result = feed.store_position(stream, name, seq_id, task.generation, task.purges.is_some());
     match result.map_err(|error| subscription.incarnation.explain(feed.as_ref(), error)) {
+        Err(error) if is_displacement(subscription, &error) => return Err(displace(subscription)),
         // Someone else may have advanced the cursor further.
         Ok(()) | Err(Error::CursorDirection { .. }) => {}
         Err(Error::Closed) => return Err(Outcome::Terminated(Termination::Closed)),
-        Err(Error::Deleted { .. }) => return Err(stop_deleted(subscription, task)),
+        Err(Error::Deleted { .. }) => return Err(stop_deleted(subscription)),
         // The update may have been applied, but it is idempotent and so safe to retry.
         Err(error) if error.is_unavailable() => {
             return Err(Outcome::Unreachable(describe(error)));
@@ -299,10 +338,10 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
             | Error::Poisoned(_)
             | Error::Backend { kind: ErrorKind::InvalidArgument, .. }),
         ) => {
-            subscription.record_failed_attempt(describe(error));
+            subscription.record_failed_attempt(Incident::LogFailure, describe(error));
             return Err(Outcome::Terminated(Termination::Stopped));
         }
-        Err(error) => return Err(Outcome::Failed(describe(error))),
+        Err(error) => return Err(Outcome::Failed(Incident::LogFailure, describe(error))),
     }
     task.pending_cursor = None;
     task.attempts = 0;
@@ -328,18 +367,18 @@ fn finish(
         Outcome::Lingering(deadline) | Outcome::AwaitingPurge(deadline) => Ok(Yield::Linger(deadline)),
         Outcome::Terminated(reason) => Err(reason),
         Outcome::Rejected(message) | Outcome::Abandoned(message) => {
-            subscription.record_failed_attempt(message);
+            subscription.record_failed_attempt(Incident::CallbackFailure, message);
             Err(Termination::Stopped)
         }
         Outcome::Unreachable(message) => {
-            subscription.record_error(message);
+            subscription.record_error(Incident::LogFailure, message);
             Ok(Yield::Backoff(UNREACHABLE_BACKOFF))
         }
-        Outcome::Unreadable(message) => {
-            Ok(Yield::Backoff(retry.backoff(subscription.record_failed_attempt(message))))
-        }
-        Outcome::Failed(message) => {
-            let backoff = retry.backoff(subscription.record_failed_attempt(message));
+        Outcome::Unreadable(message) => Ok(Yield::Backoff(
+            retry.backoff(subscription.record_failed_attempt(Incident::LogFailure, message)),
+        )),
+        Outcome::Failed(incident, message) => {
+            let backoff = retry.backoff(subscription.record_failed_attempt(incident, message));
             task.attempts = task.attempts.saturating_add(1);
             if retry.is_exhausted(task.attempts) {
                 Err(Termination::Stopped)
@@ -352,7 +391,7 @@ fn finish(
     if matches!(next, Ok(Yield::Backoff(_)))
         && let Err(error) = state.scheduler().require_timer()
     {
-        subscription.record_error(error.to_string());
+        subscription.record_error(Incident::LogFailure, error.to_string());
         next = Err(Termination::Stopped);
     }
     let (task, reason) = match next {
@@ -365,16 +404,6 @@ fn finish(
     };
     state.retire(subscription, Some(task), reason);
     None
-}
-
-/// Reports that an error has stopped a subscription.
-pub(super) fn report_stop(id: &SubscriptionId, name: &StreamName, error: &str, hook: Option<&StopHook>) {
-    telemetry::subscription_stops(1);
-    event!(ERROR, "a subscription has stopped", subscription = id, stream = name, error = error);
-    if let Some(hook) = hook {
-        // The status must keep the error that caused the stop.
-        let _ = call_user_code("the stop hook", || hook.0(id, name, error));
-    }
 }
 
 thread_local! {

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::options::SubscribeOptions;
-use super::scheduler::Termination;
+use super::scheduler::{Phase, Termination};
 use super::state::SharedHub;
-use super::subscription::{self, Consume, SubscriptionId, SubscriptionState, SubscriptionStatus};
+use super::subscription::{self, Consume, Health, SubscriptionId, SubscriptionStatus};
 use crate::error::Result;
 use crate::ids::{SeqId, StreamName};
+use crate::sync::atomic::Ordering;
 
 /// A running subscription, created by [`Stream::subscribe`](crate::Stream::subscribe).
 ///
@@ -75,9 +76,22 @@ impl Subscription {
         self.shared.id.clone()
     }
 
-    /// Returns the state and the last error if the subscription is failing or has terminated. Non-blocking.
-    pub(crate) fn trouble(&self) -> Option<(SubscriptionState, Option<String>)> {
-        self.shared.trouble(self.hub.scheduler().phase(&self.shared))
+    /// Returns what keeps the subscription from delivering or purging normally. Non-blocking.
+    pub(crate) fn health(&self) -> Health {
+        let phase = self.hub.scheduler().phase(&self.shared);
+        let (is_saturated, _) = self.hub.scheduler().thread_status();
+        self.shared.health(phase, phase == Phase::Queued && is_saturated)
+    }
+
+    /// Returns whether the subscription has terminated, and its callback has returned.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.hub.scheduler().phase(&self.shared).is_terminated()
+    }
+
+    /// Returns whether a supervised subscription has given up its position, because someone else has deleted the
+    /// stream, moved the cursor or purged the next record. That is not reported as a failure.
+    pub(crate) fn is_displaced(&self) -> bool {
+        self.shared.displaced.load(Ordering::SeqCst)
     }
 
     /// Prevents further calls of the callback, without waiting for a running one.

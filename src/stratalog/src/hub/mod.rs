@@ -1,7 +1,7 @@
 //! Subscriptions that replay a stream's history and then follow new commits.
 //!
 //! The log itself serves as the queue. A subscription stores a position but buffers no records between
-//! callbacks, so a slow subscriber uses no extra memory and does not delay the others.
+//! callbacks, so a slow subscriber holds only one batch and one worker.
 //!
 //! After a commit, the dispatcher in [`state`] looks up the stream's subscribers, and the [`scheduler`]
 //! queues them. A worker from [`threads`] then runs the [`delivery`] loop. For inline subscriptions, the
@@ -18,6 +18,7 @@ mod options;
 mod pull;
 mod purges;
 mod reader;
+mod reports;
 mod scheduler;
 mod shared;
 mod state;
@@ -32,9 +33,13 @@ pub use batch_stream::BatchStream;
 pub(crate) use feed::{Feed, FeedReader};
 pub use handle::Subscription;
 pub(crate) use incarnation::Incarnation;
+pub(crate) use options::Supervision;
 pub use options::{Delivery, PullOptions, Start, SubscribeOptions};
 pub use pull::Pull;
+pub(crate) use reports::Reporter;
+pub use reports::{Incident, ReportLimit};
 pub(crate) use state::SharedHub;
+pub(crate) use subscription::Health;
 pub use subscription::{ConsumeError, PermanentError, SubscriptionId, SubscriptionState, SubscriptionStatus};
 
 use crate::error::{Error, Result};

@@ -4,9 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ConsumeError, SubscriptionId};
+use super::reports::{ReportHook, Reporter};
+use super::{ConsumeError, Incarnation, SubscriptionId};
 use crate::error::{Error, Result};
-use crate::ids::{SeqId, StreamName};
+use crate::ids::SeqId;
 use crate::log::Record;
 use crate::options::check_range;
 
@@ -87,9 +88,18 @@ pub struct SubscribeOptions {
     pub(super) allow_unsynced: bool,
     pub(super) linger: Duration,
     pub(super) dead_letter: Option<DeadLetterHook>,
-    pub(super) on_stop: Option<StopHook>,
-    /// Whether the deletion of the stream is routine, and so is not reported.
-    pub(super) expects_deletion: bool,
+    on_report: Option<ReportHook>,
+    pub(super) on_end: Option<EndHook>,
+    pub(super) supervision: Option<Supervision>,
+}
+
+/// Makes a subscription one of many that form a consumer, whose owner replaces it if it is
+/// [displaced](super::Subscription::is_displaced).
+#[derive(Debug, Clone)]
+pub(crate) struct Supervision {
+    /// The incarnation of the stream whose records the callback expects.
+    pub(crate) incarnation: Incarnation,
+    pub(crate) reporter: Arc<Reporter>,
 }
 
 impl SubscribeOptions {
@@ -174,14 +184,12 @@ impl SubscribeOptions {
         self
     }
 
-    /// Sets a hook that receives the error that stops the subscription, for bindings that have their own logging.
+    /// Sets a hook that receives each failure and stop that is logged, for bindings that have their own logging. The
+    /// hook must not panic.
     #[doc(hidden)]
     #[must_use]
-    pub fn on_stop(
-        mut self,
-        hook: impl Fn(&SubscriptionId, &StreamName, &str) -> Result<(), ConsumeError> + Send + Sync + 'static,
-    ) -> Self {
-        self.on_stop = Some(Hook(Arc::new(hook)));
+    pub fn on_report(mut self, hook: ReportHook) -> Self {
+        self.on_report = Some(hook);
         self
     }
 
@@ -216,7 +224,8 @@ impl SubscribeOptions {
     /// Sets whether to advance the [start cursor](Start::Cursor) after each batch. Defaults to `true` if
     /// the start is a cursor.
     ///
-    /// This lets a consumer resume after a restart, at the cost of one commit per batch. A failed cursor
+    /// This lets a consumer resume after a restart, at the cost of one commit per batch. On a local log, that commit
+    /// shares the sync of the next append while producers are busy. A failed cursor
     /// update counts as a failed attempt, and is retried without redelivering the batch. If the cursor is
     /// rolled back or removed, the subscription stops at its next update instead of overwriting that change.
     ///
@@ -274,7 +283,7 @@ impl SubscribeOptions {
         if self.delivery == Some(Delivery::Inline) {
             return invalid("cannot deliver inline; call wait_for after an append instead");
         }
-        Ok((cursor, SubscribeOptions { expects_deletion: true, ..self.delivery(Delivery::Threaded) }))
+        Ok((cursor, self.delivery(Delivery::Threaded)))
     }
 
     /// Returns whether the subscription purges what it has consumed.
@@ -292,9 +301,23 @@ impl SubscribeOptions {
         self.retry.backoff(failures)
     }
 
-    /// Reports that an error keeps a subscription with these options from starting.
-    pub(crate) fn report_stop(&self, id: &SubscriptionId, stream: &StreamName, error: &str) {
-        super::delivery::report_stop(id, stream, error, self.on_stop.as_ref());
+    pub(crate) fn supervised(mut self, supervision: Supervision) -> Self {
+        self.supervision = Some(supervision);
+        self
+    }
+
+    /// Sets a hook that runs once the subscription has ended, and its ID and cursor are free. It must not block.
+    pub(crate) fn on_end(mut self, hook: impl Fn() + Send + Sync + 'static) -> Self {
+        self.on_end = Some(Hook(Arc::new(hook)));
+        self
+    }
+
+    /// Returns the supervisor's reporter, or else a new one.
+    pub(crate) fn reporter(&self) -> Arc<Reporter> {
+        match &self.supervision {
+            Some(supervision) => Arc::clone(&supervision.reporter),
+            None => Arc::new(Reporter::new(self.on_report)),
+        }
     }
 
     /// Returns the name of the cursor that the subscription advances, if any.
@@ -335,12 +358,10 @@ impl From<SeqId> for SubscribeOptions {
     }
 }
 
-pub(super) type DeadLetterHook = Hook<dyn Fn(&Record, &str) -> HookResult + Send + Sync>;
-pub(super) type StopHook = Hook<dyn Fn(&SubscriptionId, &StreamName, &str) -> HookResult + Send + Sync>;
+pub(super) type DeadLetterHook = Hook<dyn Fn(&Record, &str) -> Result<(), ConsumeError> + Send + Sync>;
+type EndHook = Hook<dyn Fn() + Send + Sync>;
 
-type HookResult = Result<(), ConsumeError>;
-
-/// User code that receives what has failed, and the error message.
+/// A function that options can clone and display.
 pub(super) struct Hook<F: ?Sized>(pub(super) Arc<F>);
 
 impl<F: ?Sized> Clone for Hook<F> {

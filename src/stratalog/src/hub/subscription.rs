@@ -1,12 +1,12 @@
 //! A subscription's identity, callback, progress and status.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use std::{fmt, iter};
 
-use super::options::{BatchLimits, DeadLetterHook, Delivery, StopHook, SubscribeOptions};
+use super::options::{BatchLimits, DeadLetterHook, Delivery, SubscribeOptions};
 use super::purges::Purges;
 use super::reader::BatchReader;
+use super::reports::{Incident, Reporter};
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
 use super::{Feed, Incarnation, lock_order};
@@ -16,10 +16,6 @@ use crate::log::Record;
 use crate::log::metadata::claims::Lease;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
-use crate::telemetry::{self, event};
-
-/// The minimum time between two events about the failures of one subscription.
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Identifies a subscription within its log.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -155,6 +151,16 @@ pub struct SubscriptionStatus {
     pub waiting_for_worker: bool,
 }
 
+/// The part of a subscription's status that needs no access to the log.
+#[derive(Default)]
+pub(crate) struct Health {
+    /// The state, if the subscription is failing or has terminated.
+    pub(crate) trouble: Option<SubscriptionState>,
+    /// The cause of the trouble.
+    pub(crate) error: Option<String>,
+    pub(crate) waiting_for_worker: bool,
+}
+
 /// The state of a subscription that is shared between threads.
 ///
 /// A committing thread may drop the last reference, and it must not run user destructors. The hub therefore
@@ -171,6 +177,9 @@ pub(super) struct Subscription {
     pub(super) notified: AtomicBool,
     /// Once set, the callback must not be called again.
     cancelled: AtomicBool,
+    /// See [`is_displaced`](super::Subscription::is_displaced).
+    pub(super) displaced: AtomicBool,
+    reporter: Arc<Reporter>,
     /// Outlives the scheduler's record of the subscription.
     pub(super) termination: OnceLock<Termination>,
     /// The SeqId through which the stream has been consumed.
@@ -198,12 +207,9 @@ pub(super) struct Task {
     pub(super) generation: u64,
     /// Whether the stream had no record when the subscription started, and none has been read since.
     pub(super) awaits_first_record: bool,
-    /// Whether the deletion of the stream has stopped the subscription.
-    pub(super) is_deleted: bool,
     /// The lease is held if the user, rather than the subscription, advances the cursor.
     lease: Option<Lease>,
     pub(super) dead_letter: Option<DeadLetterHook>,
-    pub(super) on_stop: Option<StopHook>,
     /// The limits of the next batch, which are reduced to isolate a rejected record.
     pub(super) limits: BatchLimits,
     pub(super) linger: Option<Linger>,
@@ -245,8 +251,8 @@ struct Progress {
     consecutive_failures: u32,
     tailing: bool,
     last_error: Option<String>,
-    /// When a failure was last reported as an event.
-    reported_at: Option<Instant>,
+    /// The error of the last purge, if it failed.
+    purge_error: Option<String>,
 }
 
 impl Progress {
@@ -284,11 +290,9 @@ impl Subscription {
             pending_cursor: None,
             generation: 0,
             awaits_first_record: false,
-            is_deleted: false,
             lease: None,
-            // The hooks are user code, so they must be dropped with the task.
+            // The hook is user code, so it must be dropped with the task.
             dead_letter: options.dead_letter.take(),
-            on_stop: options.on_stop.take(),
             limits: options.limits,
             linger: None,
             purges: options.purge.then(Purges::new),
@@ -299,7 +303,9 @@ impl Subscription {
             stream: name.id(),
             name: name.clone(),
             incarnation,
+            reporter: options.reporter(),
             options,
+            displaced: AtomicBool::new(false),
             notified: AtomicBool::new(false),
             cancelled: AtomicBool::new(false),
             termination: OnceLock::new(),
@@ -327,6 +333,10 @@ impl Subscription {
 
     pub(super) fn is_inline(&self) -> bool {
         self.options.delivery == Some(Delivery::Inline)
+    }
+
+    pub(super) fn is_supervised(&self) -> bool {
+        self.options.supervision.is_some()
     }
 
     pub(super) fn is_cancelled(&self) -> bool {
@@ -413,42 +423,41 @@ impl Subscription {
     }
 
     /// Records and reports an error that does not lengthen the backoff.
-    pub(super) fn record_error(&self, message: String) {
-        self.record_failure(message, 0);
+    pub(super) fn record_error(&self, incident: Incident, message: String) {
+        self.record_failure(incident, message, 0);
     }
 
     /// Records and reports a failed attempt. Returns the number of consecutive failures.
-    pub(super) fn record_failed_attempt(&self, message: String) -> u32 {
-        self.record_failure(message, 1)
+    pub(super) fn record_failed_attempt(&self, incident: Incident, message: String) -> u32 {
+        self.record_failure(incident, message, 1)
     }
 
-    fn record_failure(&self, message: String, attempts: u32) -> u32 {
-        telemetry::subscription_failures(1);
+    fn record_failure(&self, incident: Incident, message: String, attempts: u32) -> u32 {
+        self.reporter.report(incident, &self.id, &self.name, &message);
         let mut progress = self.progress.lock();
         progress.failures += 1;
         progress.consecutive_failures = progress.consecutive_failures.saturating_add(attempts);
-        if progress.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= REPORT_INTERVAL) {
-            progress.reported_at = Some(Instant::now());
-            event!(
-                WARN,
-                "a subscription failed to consume its records",
-                subscription = self.id,
-                stream = self.name,
-                failures = progress.failures,
-                error = message,
-            );
-        }
         progress.last_error = Some(message);
         progress.consecutive_failures
+    }
+
+    /// Records the result of a purge, and reports a failure.
+    pub(super) fn record_purge(&self, error: Option<String>) {
+        if let Some(error) = &error {
+            self.record_error(Incident::LogFailure, error.clone());
+        }
+        self.progress.lock().purge_error = error;
+    }
+
+    /// Reports that the last error has stopped the subscription.
+    pub(super) fn report_stop(&self) {
+        let error = self.progress.lock().last_error.clone().unwrap_or_default();
+        self.reporter.report(Incident::Stop, &self.id, &self.name, &error);
     }
 
     /// Returns the number of attempts that have failed since the last success.
     pub(super) fn failed_attempts(&self) -> u32 {
         self.progress.lock().consecutive_failures
-    }
-
-    pub(super) fn last_error(&self) -> Option<String> {
-        self.progress.lock().last_error.clone()
     }
 
     /// Returns an error if at least `limit` attempts have failed since the last success.
@@ -465,10 +474,14 @@ impl Subscription {
         })
     }
 
-    /// Returns the state and the last error if the subscription is failing or has terminated. Non-blocking.
-    pub(super) fn trouble(&self, phase: Phase) -> Option<(SubscriptionState, Option<String>)> {
+    pub(super) fn health(&self, phase: Phase, waiting_for_worker: bool) -> Health {
         let progress = self.progress.lock();
-        Some((progress.interruption(phase)?, progress.last_error.clone()))
+        let (trouble, error) = match (progress.interruption(phase), &progress.purge_error) {
+            (Some(state), _) => (Some(state), progress.last_error.clone()),
+            (None, Some(error)) => (Some(SubscriptionState::Retrying), Some(error.clone())),
+            (None, None) => (None, None),
+        };
+        Health { trouble, error, waiting_for_worker }
     }
 
     pub(super) fn status(

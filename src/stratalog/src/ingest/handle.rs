@@ -185,10 +185,15 @@ impl Ingest {
     ///
     /// `options` must start from a [cursor](crate::Start::Cursor). Each collection gets a [subscription](Self::subscribe)
     /// with those options, and so has its own order, cursor and retries. `consume` receives the collection, which
-    /// has a name if it was written by name, and runs for several collections at once. A collection that is deleted
+    /// has a name if it was written by name, and runs for up to
+    /// [`max_callback_threads`](crate::Options::max_callback_threads) collections at once. A collection that is deleted
     /// and created again is consumed again. A [fork](Collection::fork) starts where the cursor of its source was.
     ///
-    /// Once this has returned, the cursor holds back purges in every collection, even in one that is created while
+    /// If someone else moves the cursor of a collection, delivery continues from the new position. The subscription
+    /// notices that when it next advances the cursor or retries, so an idle collection needs another record. A
+    /// collection stops if retention has purged past its cursor.
+    ///
+    /// Once this has returned, the cursor holds back purges in every stream of the log, even in one that is created while
     /// no consumer is running. **It does so until [`retire_cursor`](Self::retire_cursor) is called.**
     ///
     /// # Errors

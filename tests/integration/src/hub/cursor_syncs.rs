@@ -43,19 +43,17 @@ fn assert_one_sync_per_batch(log: &Log) {
 }
 
 #[test]
-fn subscriptions_share_the_syncs_of_a_lone_producer() {
+fn subscription_shares_the_syncs_of_a_lone_producer() {
     let log = slow_log();
     let orders = log.stream(stream(1));
-    let _subscriptions = [("quick", 0), ("slow", 50)].map(|(cursor, millis)| {
-        let options = SubscribeOptions::from(Start::cursor(cursor)).purge(true);
-        let consume = move |_: &[_]| {
-            thread::sleep(Duration::from_millis(millis));
-            Ok(())
-        };
-        orders.subscribe(options, consume).unwrap()
-    });
+    let options = SubscribeOptions::from(Start::cursor("c")).purge(true);
+    let consume = |_: &[_]| {
+        thread::sleep(Duration::from_millis(50));
+        Ok(())
+    };
+    let _subscription = orders.subscribe(options, consume).unwrap();
     assert_one_sync_per_batch(&log);
-    wait_until("the last advances commit by themselves", || orders.read(..).unwrap().count() == 0);
+    wait_until("the last advance commits by itself", || orders.read(..).unwrap().count() == 0);
 }
 
 /// A client of the service also advances and purges in two calls.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use stratalog::{Durability, Log, PullOptions, SeqId, SubscribeOptions, Subscription};
 use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
-use super::{from_start, log_with_threads, memory_log, recv_seq_ids, subscribe_channel, with_timeout};
+use super::{from_start, log_with_threads, recv_seq_ids, subscribe_channel, with_timeout};
 
 #[test]
 fn long_backfill_yields_worker() {
@@ -92,7 +92,7 @@ fn block_workers(log: &Log, count: usize) -> (Receiver<()>, Vec<Subscription>, V
 
 #[test]
 fn pool_grows_past_400_blocked_callbacks() {
-    let log = memory_log();
+    let log = log_with_threads(500).unwrap();
     let (entered_rx, _blocked, release) = block_workers(&log, 400);
     (0..400).for_each(|n| {
         entered_rx.recv_timeout(SPAWN_TIMEOUT).unwrap_or_else(|_| panic!("only {n} callbacks started"))

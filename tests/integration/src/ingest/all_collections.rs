@@ -1,13 +1,13 @@
 //! The log-wide cursor in a directory, where the conformance suite does not reach.
 
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord};
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
 use stratalog::{Error as LogError, Log, Retention, SeqId, Start, SubscriptionState, check};
 use testkit::clock::ClockedStorage;
-use testkit::wrapped::Gate;
+use testkit::wrapped::{Gate, HookedStorage, no_hook};
 use testkit::{TIMEOUT, buffered_options, manual_options, small_options, spawn_with, wait_until};
 
 fn register(ingest: &Ingest) {
@@ -189,4 +189,99 @@ fn batch_that_follows_an_uncommitted_deletion_restores_the_name() {
     deletion.join().unwrap().unwrap();
     pending.wait().unwrap();
     assert_eq!(ingest.collections().unwrap()[0].name.as_deref(), Some("a"));
+}
+
+#[test]
+fn collection_has_its_name_as_soon_as_it_has_records() {
+    let observed = Arc::new(OnceLock::<Ingest>::new());
+    let (tx, names) = mpsc::channel();
+    let list_names = {
+        let observed = Arc::downgrade(&observed);
+        move |operation: &str, _: &str| {
+            if let ("sync", Some(ingest)) = (operation, observed.upgrade().as_deref().and_then(OnceLock::get))
+            {
+                ingest.collections().unwrap().into_iter().for_each(|info| tx.send(info.name).unwrap());
+            }
+            Ok(())
+        }
+    };
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(list_names), no_hook());
+    let ingest = IngestOptions::new().log(manual_options()).open_storage(Arc::new(storage)).unwrap();
+    observed.set(ingest.clone()).unwrap();
+
+    // The group spans two segments, so its first batch is visible during the sync of the second.
+    let records = [OperationRecord::add("a").document("x".repeat(40_000))];
+    let pending = ["first", "second"].map(|name| ingest.collection(name).submit(&records).unwrap());
+    pending.into_iter().for_each(|append| _ = append.wait().unwrap());
+    drop(observed);
+    let mut names = Vec::from_iter(names.try_iter());
+    names.dedup();
+    assert_eq!(names, [Some("first".to_owned())]);
+}
+
+#[test]
+fn running_consumer_stops_when_retention_passes_its_cursor() {
+    let clock = ClockedStorage::at(0);
+    let options = manual_options().retention_past_cursors(Retention::new().max_age(Duration::from_secs(1)));
+    let ingest = IngestOptions::new().log(options).open_storage(Arc::new(clock.clone())).unwrap();
+    let all = ingest.subscribe_all(Start::cursor("indexer"), |_, _| Err("not now".into())).unwrap();
+    let has_state = |state| all.status().unwrap().iter().any(|progress| progress.state == state);
+    append(&ingest, "a");
+    wait_until("it fails", || has_state(SubscriptionState::Retrying));
+    for _ in 0..2 {
+        ingest.log().unwrap().run_maintenance().unwrap();
+        clock.advance(10_000_000);
+    }
+    wait_until("it stops", || has_state(SubscriptionState::Stopped));
+    let error = all.wait_for("a", append(&ingest, "a"), TIMEOUT).unwrap_err();
+    assert!(matches!(error, Error::Log(LogError::Purged { past_cursor: true, .. })), "{error}");
+}
+
+#[test]
+fn hung_callbacks_of_deleted_collections_delay_no_new_collection() {
+    let ingest = Ingest::ephemeral().unwrap();
+    let sink = Gate::default();
+    sink.close();
+    let (tx, entered) = mpsc::channel();
+    let all = ingest.subscribe_all(Start::cursor("indexer"), {
+        let sink = sink.clone();
+        move |_, _| {
+            tx.send(())?;
+            sink.pass();
+            Ok(())
+        }
+    });
+    // These outnumber the subscriptions that can start at once.
+    let started = (0..40).map(|n| format!("tenant-{n}")).take_while(|name| {
+        append(&ingest, name);
+        let has_started = entered.recv_timeout(TIMEOUT).is_ok();
+        ingest.delete_log(name).unwrap();
+        has_started
+    });
+    let started = started.count();
+    sink.open();
+    drop(all.unwrap());
+    assert_eq!(started, 40);
+}
+
+#[test]
+fn cursor_that_was_created_during_a_deletion_is_removed() {
+    let ingest = Ingest::ephemeral().unwrap();
+    let sink = Gate::default();
+    sink.close();
+    let all = ingest.subscribe_all(Start::cursor("indexer"), {
+        let sink = sink.clone();
+        move |_, _| {
+            sink.pass();
+            Ok(())
+        }
+    });
+    append(&ingest, "a");
+    sink.wait_until_blocked();
+    ingest.delete_log("a").unwrap();
+    // A subscription that starts at this moment does the same.
+    ingest.collection("a").cursor("indexer").open().unwrap();
+    sink.open();
+    wait_until("the cursor is removed", || ingest.collection("a").cursors().unwrap().is_empty());
+    assert_eq!(all.unwrap().status().unwrap(), []);
 }

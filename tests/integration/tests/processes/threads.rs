@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use memmap2::MmapMut;
 use rustix::process::{Resource, Rlimit, Uid, geteuid, getrlimit, setrlimit};
+use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     Delivery, Durability, Log, LogOffset, Options, PullOptions, Retention, SeqId, Start, SubscribeOptions,
     Subscription, SubscriptionState,
 };
-use testkit::wrapped::{HookedStorage, no_hook};
+use testkit::wrapped::{Gate, HookedStorage, no_hook};
 use testkit::{
     batch, manual_options, open, quiet_options, read_all, small_options, stream, thread_count, wait_until,
 };
@@ -303,5 +304,51 @@ fn callbacks_are_scheduled_like_the_thread_that_opened_their_log() {
         assert_eq!((nice, cpus.count()), (19, 1));
         let (seen, second) = use_while_restricted(Some(new_log()));
         assert_eq!([seen, callback_settings(&second)], [settings(); 2]);
+    });
+}
+
+#[test]
+fn hung_sink_leaves_threads_and_descriptors_to_the_producers() {
+    const TENANTS: usize = 2_000;
+    const WORKERS: usize = 64;
+    in_own_process(|| {
+        // The limit on threads counts all processes of a user, so it needs a user without others.
+        if geteuid().is_root() {
+            become_unprivileged();
+            set_limit(Resource::Nproc, Some(512));
+        }
+        set_limit(Resource::Nofile, Some(1_024));
+        let directory = tempfile::tempdir().unwrap();
+        let ingest = Ingest::open(directory.path()).unwrap();
+        let sink = Gate::default();
+        sink.close();
+        let all = ingest.subscribe_all(SubscribeOptions::from(Start::cursor("indexer")).purge(true), {
+            let sink = sink.clone();
+            move |_, _| {
+                let _connection = std::fs::File::open("/dev/null")?;
+                sink.pass();
+                Ok(())
+            }
+        });
+        // After a failed assertion, dropping the handle would wait for the sink.
+        let all = std::mem::ManuallyDrop::new(all.unwrap());
+        let append_to_all = || {
+            let records = [OperationRecord::add("a").document("x".repeat(1_000))];
+            let submit = |n| ingest.collection(format!("tenant-{n}")).submit(&records).unwrap();
+            let pending: Vec<_> = (0..TENANTS).map(submit).collect();
+            pending.into_iter().for_each(|append| _ = append.wait().unwrap());
+        };
+
+        append_to_all();
+        wait_until("the other collections wait for a worker", || {
+            let status = all.status().unwrap();
+            status.iter().filter(|progress| progress.waiting_for_worker).count() == TENANTS - WORKERS
+        });
+        append_to_all();
+        assert!(thread_count() < 2 * WORKERS, "{} threads", thread_count());
+
+        sink.open();
+        wait_until("every collection recovers", || all.status().unwrap().is_empty());
+        ingest.close().unwrap();
     });
 }

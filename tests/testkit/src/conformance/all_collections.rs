@@ -11,7 +11,7 @@ use stratalog::{
 
 use super::support::*;
 use super::{Backend, TestResult};
-use crate::wait_until;
+use crate::{run_threads, sized, wait_until};
 
 /// The log offsets that a consumer has received, by the displayed name of their collection.
 #[derive(Clone, Default)]
@@ -199,6 +199,70 @@ pub(super) fn recreated_collection_is_consumed_again(ingest: &Client) -> TestRes
         ingest.collection("a").delete()?;
     }
     assert_eq!(all.status()?, []);
+    Ok(())
+}
+
+pub(super) fn callback_gets_the_names_of_collections_that_come_and_go(ingest: &Client) -> TestResult {
+    const NAMES: [&str; 3] = ["a", "b", "c"];
+    let received = Received::default();
+    let all = received.subscribe(ingest, from_cursor("c").purge(true))?;
+    let shared: &Ingest = ingest;
+    run_threads(6, |thread| {
+        let name = NAMES[thread as usize % NAMES.len()];
+        for _ in 0..sized(10, 40) {
+            shared.delete_log(name).unwrap();
+            append(shared, name, 1).unwrap();
+        }
+    });
+    assert!(ingest.collections()?.iter().all(|info| info.name.is_some()));
+    for name in NAMES {
+        assert!(all.wait_for(name, append(ingest, name, 1)?, ingest.timeout)?);
+    }
+    assert_eq!(Vec::from_iter(received.0.lock().unwrap().keys()), NAMES);
+    Ok(())
+}
+
+pub(super) fn collection_follows_a_rollback_of_its_cursor(ingest: &Client) -> TestResult {
+    let received = Received::default();
+    let all = received.subscribe(ingest, from_cursor("c"))?;
+    assert!(all.wait_for("a", append(ingest, "a", 2)?, ingest.timeout)?);
+    ingest.collection("a").cursor("c").rollback(SeqId(0))?;
+    assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+    assert_eq!(received.of("a"), [1, 2, 3, 1, 2, 3]);
+    assert_eq!(all.status()?, []);
+    Ok(())
+}
+
+pub(super) fn failing_collection_follows_an_advance_of_its_cursor(ingest: &Client) -> TestResult {
+    let (tx, rx) = mpsc::channel();
+    let all = ingest.subscribe_all(from_cursor("c"), move |_, entries| match entries[0].log_offset {
+        LogOffset(1) => fail(),
+        offset => Ok(tx.send(offset)?),
+    })?;
+    for name in ["kept", "purged"] {
+        let first = append(ingest, name, 1)?;
+        wait_until("it fails", || all.status().unwrap().iter().any(|item| item.last_error.is_some()));
+        append(ingest, name, 1)?;
+        ingest.collection(name).cursor("c").advance(first)?;
+        if name == "purged" {
+            ingest.collection(name).purge_consumed()?;
+        }
+        assert_eq!(rx.recv_timeout(ingest.timeout)?, LogOffset(2));
+    }
+    Ok(())
+}
+
+pub(super) fn running_collection_follows_an_advance_of_its_cursor(ingest: &Client) -> TestResult {
+    let third = append(ingest, "a", 3)?;
+    let last = append(ingest, "a", 1)?;
+    let cursor = ingest.collection("a").cursor("c");
+    let (tx, rx) = mpsc::channel();
+    let all = ingest.subscribe_all(from_cursor("c").max_batch_records(1), move |_, entries| {
+        cursor.advance(third)?;
+        Ok(tx.send(entries[0].log_offset.0)?)
+    })?;
+    assert!(all.wait_for("a", last, ingest.timeout)?);
+    assert_eq!(Vec::from_iter(rx.try_iter()), [1, 4]);
     Ok(())
 }
 

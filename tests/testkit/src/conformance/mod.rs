@@ -339,6 +339,10 @@ cases! { $
         records_consumed_by_an_earlier_run_are_purged
         troubled_collections_delay_no_other
         recreated_collection_is_consumed_again
+        callback_gets_the_names_of_collections_that_come_and_go
+        collection_follows_a_rollback_of_its_cursor
+        failing_collection_follows_an_advance_of_its_cursor
+        running_collection_follows_an_advance_of_its_cursor
         deletion_ends_the_trouble_of_a_collection
         fork_is_consumed_from_its_sources_cursor
         dropping_the_handle_ends_all_delivery

@@ -1,9 +1,10 @@
 //! One consumer for every collection, built from an ordinary subscription to each.
 //!
 //! A subscription to [`StreamId::ALL`] creates the log-wide cursor, which protects a collection until its own
-//! cursor exists. The [`Supervisor`] then subscribes to each collection once it has records, and the [`Roster`]
+//! cursor exists. The [`Supervisor`] then subscribes to each collection once it has records, and the [`roster`]
 //! holds the results. A collection that is consumed and stays idle after a restart costs nothing.
 
+mod member;
 mod roster;
 mod supervisor;
 
@@ -12,10 +13,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use roster::Member;
 use supervisor::Supervisor;
 
 use super::{Ingest, LogRecord, Result};
+use crate::hub::Health;
 use crate::sync::Instant;
 use crate::{
     ConsumeError, Error as LogError, SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId,
@@ -42,8 +43,23 @@ pub struct CollectionProgress {
     pub state: SubscriptionState,
     /// The number of records after the collection's cursor.
     pub lag_records: u64,
-    /// The error that is being retried, or that has stopped the delivery.
+    /// The error that is being retried, which may be that of a purge, or the error that has stopped the delivery.
     pub last_error: Option<String>,
+    /// Whether delivery is delayed because other callbacks occupy all workers. See
+    /// [`Options::max_callback_threads`](crate::Options::max_callback_threads).
+    pub waiting_for_worker: bool,
+}
+
+impl CollectionProgress {
+    fn new(collection: StreamName, lag_records: u64, health: Health) -> Self {
+        CollectionProgress {
+            collection,
+            state: health.trouble.unwrap_or(SubscriptionState::Backfilling),
+            lag_records,
+            last_error: health.error,
+            waiting_for_worker: health.waiting_for_worker,
+        }
+    }
 }
 
 impl Subscriptions {
@@ -57,7 +73,7 @@ impl Subscriptions {
         self.0.anchor.id()
     }
 
-    /// Lists the collections that lag, fail or have stopped, in order of ID. The list is empty if all is consumed.
+    /// Lists the collections that lag, fail or have stopped, in order of ID.
     ///
     /// A stopped collection stays stopped until it is deleted or `subscribe_all` is called again.
     ///
@@ -71,18 +87,16 @@ impl Subscriptions {
         let mut lags: BTreeMap<StreamId, u64> =
             backlogs.iter().map(|backlog| (backlog.stream, backlog.records)).collect();
         let mut listed = Vec::new();
-        for member in roster.members().iter().filter(|member| !member.is_deleted(ingest.feed())) {
+        for member in roster.members().iter().filter(|member| !member.is_obsolete(ingest.feed())) {
             let lag_records = lags.remove(&member.collection.id()).unwrap_or(0);
-            let lagging = (lag_records > 0).then_some((SubscriptionState::Backfilling, None));
-            if let Some((state, last_error)) = member.trouble().or(lagging) {
-                let collection = member.collection.clone();
-                listed.push(CollectionProgress { collection, state, lag_records, last_error });
+            let health = member.health();
+            if lag_records > 0 || health.trouble.is_some() {
+                listed.push(CollectionProgress::new(member.collection.clone(), lag_records, health));
             }
         }
         for (id, lag_records) in lags {
             if let Some(collection) = ingest.admin().find_collection(id)? {
-                let state = SubscriptionState::Backfilling;
-                listed.push(CollectionProgress { collection, state, lag_records, last_error: None });
+                listed.push(CollectionProgress::new(collection, lag_records, Health::default()));
             }
         }
         listed.sort_unstable_by_key(|progress| progress.collection.id());
@@ -103,6 +117,7 @@ impl Subscriptions {
         let Supervisor { ingest, roster, .. } = &*self.0;
         let collection = collection.into();
         let deadline = timeout.into().and_then(|timeout| Instant::now().checked_add(timeout));
+        let mut obsolete = None;
         loop {
             // This also brings a remote collection's deletions up to date.
             let status = ingest.collection(&collection).stats()?;
@@ -111,20 +126,23 @@ impl Subscriptions {
                     format!("cannot wait for collection {collection}: it has no records, or was deleted");
                 return Err(LogError::Invalid(message).into());
             }
-            let is_current = |member: &Member| !member.is_deleted(ingest.feed());
-            let Some(member) = roster.wait_for_member(collection.id(), is_current, deadline)? else {
+            let Some(member) = roster.wait_for_member(collection.id(), obsolete.as_ref(), deadline)? else {
                 if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                     return Ok(false);
                 }
                 continue;
             };
-            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let subscription = member.subscription.as_ref().map_err(|failure| failure.error.clone())?;
-            match subscription.wait_for(seq_id, remaining) {
-                // The records may belong to a collection that has replaced this one.
-                Err(_) if !is_current(&member) => {}
-                result => return Ok(result?),
+            if !member.is_obsolete(ingest.feed()) {
+                let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+                let subscription = member.subscription.as_ref().map_err(|failure| failure.error.clone())?;
+                match subscription.wait_for(seq_id, remaining) {
+                    // The next subscription may deliver the records.
+                    Err(_) if member.is_obsolete(ingest.feed()) => {}
+                    result => return Ok(result?),
+                }
             }
+            roster.revisit(collection.id());
+            obsolete = Some(member);
         }
     }
 

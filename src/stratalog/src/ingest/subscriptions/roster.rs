@@ -1,206 +1,214 @@
-//! The subscription of each collection, and the collections that need attention.
+//! The state of each collection that the supervisor knows.
+//!
+//! An event only asks for a *visit*, in which the supervisor looks at the collection's [`Member`] and decides what
+//! follows. A repeated or late event is therefore harmless.
+//!
+//! | From | Event | To |
+//! |---|---|---|
+//! | Unknown | The collection has records | `Due` |
+//! | `Due`, `Running`, `Stopped` | The collection is deleted, or its subscription ends | `Due` at once |
+//! | `Due` | Its time has come, and a visitor is free | `Visiting` |
+//! | `Visiting` | A subscription has started, or has yet to end | `Running` |
+//! | `Visiting` | A subscription is to start later, such as after a failed attempt | `Due` at that time |
+//! | `Visiting` | Another subscription could not succeed | `Stopped` |
+//! | `Visiting` | The collection does not exist | Unknown |
+//! | `Visiting` | The visit ends, and one of the first two events has occurred during it | `Due` at once |
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::hub::{Feed, Incarnation};
+use super::member::Member;
 use crate::ingest::{Error, Result};
 use crate::pool::Task;
-use crate::sync::{Condvar, Instant, Mutex};
-use crate::{CommitObserver, Error as LogError, StreamId, StreamName, Subscription, SubscriptionState};
+use crate::sync::{Condvar, Instant, Mutex, MutexGuard};
+use crate::{CommitObserver, Error as LogError, StreamId};
 
-/// One attempt to consume a collection.
-pub(super) struct Member {
-    pub(super) collection: StreamName,
-    pub(super) incarnation: Incarnation,
-    pub(super) subscription: Result<Subscription, Failure>,
+/// The number of visits that can run at once, so that the cursors of new subscriptions share a sync.
+const VISITORS: usize = 16;
+
+/// What a collection is waiting for. The [module's comment](self) lists the transitions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// The collection needs a visit at the given time.
+    Due(Instant),
+    /// A visitor is deciding on the next state, and may have missed an event.
+    Visiting { has_new_event: bool },
+    /// The collection's subscription will report its end.
+    Running,
+    /// An error has ended the delivery until the collection is deleted.
+    Stopped,
 }
 
-/// The reason why a subscription did not start.
-pub(super) struct Failure {
-    pub(super) error: Error,
-    pub(super) attempts: u32,
-    /// The time of the next attempt, or `None` if it could not succeed.
-    pub(super) retry_at: Option<Instant>,
+struct Entry {
+    state: State,
+    /// The latest attempt, or `None` before the first.
+    member: Option<Arc<Member>>,
 }
 
-impl Member {
-    pub(super) fn is_deleted(&self, feed: &dyn Feed) -> bool {
-        self.incarnation.check(feed).is_err()
-    }
-
-    /// Returns the state and the last error, unless records are being delivered normally.
-    pub(super) fn trouble(&self) -> Option<(SubscriptionState, Option<String>)> {
-        match &self.subscription {
-            Ok(subscription) => subscription.trouble(),
-            Err(Failure { error, retry_at, .. }) => {
-                let state = retry_at.map_or(SubscriptionState::Stopped, |_| SubscriptionState::Retrying);
-                Some((state, Some(error.to_string())))
-            }
-        }
-    }
-}
-
-/// The state that the supervisor shares with its handle, with ending subscriptions and with committing threads.
+/// What the supervisor shares with its handle, with ending subscriptions and with committing threads.
 ///
 /// No other lock is taken under its own. It is emptied before its owner releases it, so that a committing thread
 /// never drops a subscription.
 #[derive(Default)]
 pub(super) struct Roster {
-    state: Mutex<State>,
-    has_outcome: Condvar,
-    /// Runs the supervisor.
-    pub(super) task: Task,
+    table: Mutex<Table>,
+    visit_finished: Condvar,
+    /// Searches for collections, and cancels the subscriptions once delivery has ended.
+    pub(super) searcher: Task,
+    pub(super) visitors: [Task; VISITORS],
 }
 
 #[derive(Default)]
-struct State {
-    members: HashMap<StreamId, Arc<Member>>,
-    /// The collections that the supervisor knows and that have no running subscription. A remote backend has to
-    /// keep watching them for a deletion.
-    inactive: HashSet<StreamId>,
-    /// The collections to visit, and the same as a set.
-    queue: VecDeque<StreamId>,
-    queued: HashSet<StreamId>,
-    /// The number of times that a member has been added or a collection forgotten.
-    outcomes: u64,
+struct Table {
+    entries: HashMap<StreamId, Entry>,
+    /// An index of the entries that are [`State::Due`], by time.
+    due: BTreeSet<(Instant, StreamId)>,
+    /// The visitors are woken in turn.
+    last_woken: usize,
     /// The reason why all delivery has ended.
     end: Option<Error>,
 }
 
-impl State {
-    fn enqueue(&mut self, id: StreamId) -> bool {
-        // A remote backend also reports on the stream of the log-wide cursor, which is not a collection.
-        let is_new = id != StreamId::ALL && self.end.is_none() && self.queued.insert(id);
-        if is_new {
-            self.queue.push_back(id);
+impl Table {
+    fn state(&self, id: StreamId) -> Option<State> {
+        self.entries.get(&id).map(|entry| entry.state)
+    }
+
+    fn set_state(&mut self, id: StreamId, state: State) -> &mut Entry {
+        let entry = self.entries.entry(id).or_insert(Entry { state, member: None });
+        if let State::Due(time) = entry.state {
+            self.due.remove(&(time, id));
         }
-        is_new
+        if let State::Due(time) = state {
+            self.due.insert((time, id));
+        }
+        entry.state = state;
+        entry
+    }
+
+    fn check_running(&self) -> Result<()> {
+        self.end.clone().map_or(Ok(()), Err)
     }
 }
 
 impl Roster {
     pub(super) fn check_running(&self) -> Result<()> {
-        self.state.lock().end.clone().map_or(Ok(()), Err)
-    }
-
-    pub(super) fn member(&self, id: StreamId) -> Option<Arc<Member>> {
-        self.state.lock().members.get(&id).cloned()
+        self.table.lock().check_running()
     }
 
     pub(super) fn members(&self) -> Vec<Arc<Member>> {
-        self.state.lock().members.values().cloned().collect()
+        self.table.lock().entries.values().filter_map(|entry| entry.member.clone()).collect()
     }
 
-    /// Asks the supervisor to visit a collection.
-    pub(super) fn request_visit(&self, id: StreamId) {
-        if self.state.lock().enqueue(id) {
-            self.task.notify();
-        }
-    }
-
-    /// Asks the supervisor to visit a collection that has records, unless it has a member.
+    /// Records that a collection has records.
     pub(super) fn discover(&self, id: StreamId) {
-        let mut state = self.state.lock();
-        if !state.members.contains_key(&id) && state.enqueue(id) {
-            drop(state);
-            self.task.notify();
+        let table = self.table.lock();
+        // A remote backend also reports on the stream of the log-wide cursor, which is not a collection.
+        if id != StreamId::ALL && matches!(table.state(id), None | Some(State::Visiting { .. })) {
+            self.request_visit(table, id);
         }
     }
 
-    /// Removes up to `limit` collections from the queue, oldest first.
-    pub(super) fn take_visits(&self, limit: usize) -> Vec<StreamId> {
-        let State { queue, queued, .. } = &mut *self.state.lock();
-        let ids: Vec<_> = queue.drain(..limit.min(queue.len())).collect();
-        for id in &ids {
-            queued.remove(id);
+    /// Records that a collection has been deleted, or that its subscription has ended.
+    pub(super) fn revisit(&self, id: StreamId) {
+        let table = self.table.lock();
+        if table.state(id).is_some() {
+            self.request_visit(table, id);
         }
-        ids
     }
 
-    /// Removes the member of a collection, so that another can be added or the collection be forgotten.
-    pub(super) fn remove_member(&self, id: StreamId) {
-        let mut state = self.state.lock();
-        state.inactive.insert(id);
-        let member = state.members.remove(&id);
-        drop(state);
-        drop(member);
+    fn request_visit(&self, mut table: MutexGuard<'_, Table>, id: StreamId) {
+        if table.end.is_some() {
+            return;
+        }
+        let now = Instant::now();
+        match table.state(id) {
+            Some(State::Due(time)) if time <= now => {}
+            Some(State::Visiting { .. }) => {
+                table.set_state(id, State::Visiting { has_new_event: true });
+            }
+            None | Some(State::Due(_) | State::Running | State::Stopped) => {
+                table.set_state(id, State::Due(now));
+                table.last_woken = (table.last_woken + 1) % VISITORS;
+                let visitor = &self.visitors[table.last_woken];
+                drop(table);
+                visitor.notify();
+            }
+        }
     }
 
-    pub(super) fn add_member(&self, member: Member) {
-        let mut state = self.state.lock();
-        state.members.insert(member.collection.id(), Arc::new(member));
-        state.outcomes += 1;
-        self.has_outcome.notify_all();
+    /// Returns when the next visit is due.
+    pub(super) fn next_visit(&self) -> Option<Instant> {
+        let table = self.table.lock();
+        table.due.first().filter(|_| table.end.is_none()).map(|(time, _)| *time)
     }
 
-    /// Records that a collection does not exist.
-    pub(super) fn forget(&self, id: StreamId) {
-        let mut state = self.state.lock();
-        state.inactive.remove(&id);
-        state.outcomes += 1;
-        self.has_outcome.notify_all();
+    /// Starts the visit that has been due the longest, and returns its collection and that collection's member.
+    pub(super) fn begin_visit(&self) -> Option<(StreamId, Option<Arc<Member>>)> {
+        let mut table = self.table.lock();
+        let &(_, id) =
+            table.due.first().filter(|(time, _)| table.end.is_none() && *time <= Instant::now())?;
+        Some((id, table.set_state(id, State::Visiting { has_new_event: false }).member.clone()))
     }
 
-    /// Records that a collection's subscription is about to start.
-    pub(super) fn activate(&self, id: StreamId) {
-        self.state.lock().inactive.remove(&id);
+    /// Ends a visit with the collection's member and next state, or with `None` if it does not exist.
+    ///
+    /// This wakes no visitor, so the caller must see to the [next visit](Self::next_visit).
+    pub(super) fn finish_visit(&self, id: StreamId, outcome: Option<(Arc<Member>, State)>) {
+        let (member, mut state) = outcome.unzip();
+        let mut table = self.table.lock();
+        if table.state(id) == Some(State::Visiting { has_new_event: true }) {
+            state = Some(State::Due(Instant::now()));
+        }
+        let previous = match state {
+            Some(state) => std::mem::replace(&mut table.set_state(id, state).member, member),
+            None => table.entries.remove(&id).and_then(|entry| entry.member),
+        };
+        drop(table);
+        drop(previous);
+        self.visit_finished.notify_all();
     }
 
-    /// Records that a collection's subscription has ended or failed to start.
-    pub(super) fn deactivate(&self, id: StreamId) {
-        self.state.lock().inactive.insert(id);
-        self.request_visit(id);
-    }
-
-    pub(super) fn is_inactive(&self, id: StreamId) -> bool {
-        self.state.lock().inactive.contains(&id)
-    }
-
-    /// Returns the member of a collection if it satisfies `is_current`. Otherwise, this has the collection visited,
-    /// and returns `None` once that may have happened or `deadline` has passed.
+    /// Blocks until a collection has a member other than `obsolete`. Returns `None` if the collection turns out not to
+    /// exist, or `deadline` passes.
     pub(super) fn wait_for_member(
         &self,
         id: StreamId,
-        is_current: impl Fn(&Member) -> bool,
+        obsolete: Option<&Arc<Member>>,
         deadline: Option<Instant>,
     ) -> Result<Option<Arc<Member>>> {
-        let outcomes = self.state.lock().outcomes;
-        self.check_running()?;
-        if let Some(member) = self.member(id).filter(|member| is_current(member)) {
-            return Ok(Some(member));
-        }
-        self.request_visit(id);
-        self.task.check()?;
-        let mut state = self.state.lock();
-        let awaits_turn = |state: &State| state.queued.contains(&id) && !state.members.contains_key(&id);
-        while state.end.is_none() && (state.outcomes == outcomes || awaits_turn(&state)) {
+        self.discover(id);
+        let is_new = |member: &&Arc<Member>| obsolete.is_none_or(|obsolete| !Arc::ptr_eq(member, obsolete));
+        let mut table = self.table.lock();
+        loop {
+            table.check_running()?;
+            let Some(entry) = table.entries.get(&id) else { return Ok(None) };
+            if let Some(member) = entry.member.as_ref().filter(is_new) {
+                return Ok(Some(Arc::clone(member)));
+            }
+            self.visitors.iter().try_for_each(Task::check)?;
             match deadline {
-                None => self.has_outcome.wait(&mut state),
-                Some(deadline) if self.has_outcome.wait_until(&mut state, deadline).timed_out() => break,
-                Some(_) => {}
+                None => self.visit_finished.wait(&mut table),
+                Some(deadline) if deadline <= Instant::now() => return Ok(None),
+                Some(deadline) => _ = self.visit_finished.wait_until(&mut table, deadline),
             }
         }
-        Ok(None)
     }
 
     /// Records that all delivery is to end. The first reason is kept.
     pub(super) fn end(&self, reason: Error) {
-        let mut state = self.state.lock();
-        state.end.get_or_insert(reason);
-        state.queue.clear();
-        state.queued.clear();
-        drop(state);
-        self.has_outcome.notify_all();
-        self.task.notify();
+        self.table.lock().end.get_or_insert(reason);
+        self.visit_finished.notify_all();
+        self.searcher.notify();
     }
 
+    /// Forgets every collection, after delivery has ended.
     pub(super) fn clear(&self) {
-        let mut state = self.state.lock();
-        state.inactive.clear();
-        let members = std::mem::take(&mut state.members);
-        drop(state);
-        drop(members);
+        let mut table = self.table.lock();
+        table.due.clear();
+        let entries = std::mem::take(&mut table.entries);
+        drop(table);
+        drop(entries);
     }
 }
 
@@ -210,7 +218,7 @@ impl CommitObserver for Roster {
     }
 
     fn deleted(&self, stream: StreamId) {
-        self.request_visit(stream);
+        self.revisit(stream);
     }
 
     fn log_advanced(&self) {}
@@ -219,7 +227,14 @@ impl CommitObserver for Roster {
         self.end(LogError::Closed.into());
     }
 
+    /// A remote backend has to keep watching for the deletion of a collection whose subscription is not running.
     fn watched_streams(&self) -> Vec<StreamId> {
-        self.state.lock().inactive.iter().copied().collect()
+        let table = self.table.lock();
+        let is_inactive = |entry: &Entry| match entry.state {
+            State::Running => false,
+            State::Due(_) => entry.member.is_some(),
+            State::Visiting { .. } | State::Stopped => true,
+        };
+        table.entries.iter().filter(|(_, entry)| is_inactive(entry)).map(|(id, _)| *id).collect()
     }
 }

@@ -215,11 +215,6 @@ impl Checkpointer {
         self.metadata.write().forget_spanned(&segments);
         let mut contents = self.metadata.read().encode(streams);
         producers.encode_into(&mut contents.controls);
-        if !self.appender.syncs_each_group() {
-            // A fork appears in the metadata just before its group can be synced, so wait for that group.
-            let barrier = self.lock_for_barrier(header.clean)?.stage_barrier();
-            self.commit(&barrier, header.clean)?;
-        }
         flush::sync_all(&self.appender)?;
         let segments = self.store.segments();
         let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= header.scan_base);

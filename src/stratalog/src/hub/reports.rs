@@ -1,0 +1,139 @@
+//! Reports the failures of a consumer at a rate that does not depend on the number of its streams.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::SubscriptionId;
+use crate::ids::{StreamId, StreamName};
+use crate::sync::{Instant, Mutex};
+use crate::telemetry::{self, event};
+
+const INTERVAL: Duration = Duration::from_secs(30);
+const STREAMS_PER_INTERVAL: usize = 10;
+
+/// Admits one report for each of ten streams in 30 seconds, and counts the other reports.
+#[derive(Debug, Default)]
+pub struct ReportLimit(Mutex<Interval>);
+
+#[derive(Debug, Default)]
+struct Interval {
+    end: Option<Instant>,
+    reported: Vec<StreamId>,
+    /// The number of reports since the last one that was admitted.
+    omitted: u64,
+}
+
+impl ReportLimit {
+    /// Returns what to append to a report about `stream`, or `None` if the report must be omitted.
+    pub fn admit(&self, stream: StreamId) -> Option<impl fmt::Display + use<>> {
+        self.0.lock().admit(stream, Instant::now())
+    }
+}
+
+impl Interval {
+    fn admit(&mut self, stream: StreamId, now: Instant) -> Option<Omissions> {
+        if self.end.is_none_or(|end| end <= now) {
+            self.end = Some(now + INTERVAL);
+            self.reported.clear();
+        }
+        if self.reported.len() == STREAMS_PER_INTERVAL || self.reported.contains(&stream) {
+            self.omitted += 1;
+            return None;
+        }
+        self.reported.push(stream);
+        let is_last = self.reported.len() == STREAMS_PER_INTERVAL;
+        Some(Omissions { earlier: std::mem::take(&mut self.omitted), is_last })
+    }
+}
+
+/// Tells the reader of a report about those that are missing before and after it.
+#[derive(Debug, PartialEq, Eq)]
+struct Omissions {
+    earlier: u64,
+    is_last: bool,
+}
+
+impl fmt::Display for Omissions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.earlier > 0 {
+            write!(f, " (similar reports omitted before this one: {})", self.earlier)?;
+        }
+        if self.is_last {
+            let seconds = INTERVAL.as_secs();
+            write!(
+                f,
+                " (further reports are omitted for up to {seconds} seconds; see the consumer's status)"
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// What a report is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Incident {
+    /// A callback or a dead-letter hook has failed.
+    CallbackFailure,
+    /// The subscription has failed to start, read, advance its cursor or purge.
+    LogFailure,
+    /// An error has stopped the subscription.
+    Stop,
+}
+
+/// Receives a report with its error message. It owns nothing, so any thread may drop it.
+pub(super) type ReportHook = fn(Incident, &SubscriptionId, &StreamName, &str);
+
+/// Reports the incidents of one consumer. Each kind has its own limit, so that none can hide another.
+#[derive(Debug, Default)]
+pub(crate) struct Reporter {
+    callback_failures: ReportLimit,
+    log_failures: ReportLimit,
+    stops: ReportLimit,
+    hook: Option<ReportHook>,
+}
+
+impl Reporter {
+    pub(super) fn new(hook: Option<ReportHook>) -> Self {
+        Reporter { hook, ..Reporter::default() }
+    }
+
+    /// Counts an incident, and logs it if the limit allows. The caller must not hold a lock.
+    pub(crate) fn report(&self, incident: Incident, id: &SubscriptionId, stream: &StreamName, error: &str) {
+        let (limit, count): (_, fn(u64)) = match incident {
+            Incident::CallbackFailure => (&self.callback_failures, telemetry::subscription_failures),
+            Incident::LogFailure => (&self.log_failures, telemetry::subscription_failures),
+            Incident::Stop => (&self.stops, telemetry::subscription_stops),
+        };
+        count(1);
+        let Some(omissions) = limit.admit(stream.id()) else { return };
+        let error = format!("{error}{omissions}");
+        if incident == Incident::Stop {
+            event!(ERROR, "a subscription has stopped", subscription = id, stream = stream, error = error);
+        } else {
+            event!(WARN, "a subscription has failed", subscription = id, stream = stream, error = error);
+        }
+        if let Some(hook) = self.hook {
+            hook(incident, id, stream, &error);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_interval_reports_the_number_of_omissions() {
+        let mut interval = Interval::default();
+        let start = Instant::now();
+        let admitted = (0..1_000).filter_map(|n| interval.admit(StreamId::from_u128(n), start));
+        let admitted: Vec<_> = admitted.collect();
+        assert_eq!(admitted.len(), 10);
+        assert_eq!(admitted[9], Omissions { earlier: 0, is_last: true });
+
+        let mut admit_later = |n| interval.admit(StreamId::from_u128(n), start + INTERVAL);
+        assert_eq!(admit_later(0), Some(Omissions { earlier: 990, is_last: false }));
+        assert_eq!(admit_later(0), None);
+        assert_eq!(admit_later(1), Some(Omissions { earlier: 1, is_last: false }));
+    }
+}

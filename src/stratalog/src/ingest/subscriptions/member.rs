@@ -1,0 +1,42 @@
+//! One attempt to consume a collection.
+
+use crate::hub::{Feed, Health, Incarnation};
+use crate::ingest::Error;
+use crate::sync::Instant;
+use crate::{StreamName, Subscription, SubscriptionState};
+
+/// The subscription to a collection, or the failure to start one.
+pub(super) struct Member {
+    pub(super) collection: StreamName,
+    pub(super) incarnation: Incarnation,
+    pub(super) started_at: Instant,
+    pub(super) subscription: Result<Subscription, Failure>,
+}
+
+/// The reason why a subscription did not start.
+pub(super) struct Failure {
+    pub(super) error: Error,
+    /// The number of consecutive attempts that have failed.
+    pub(super) attempts: u32,
+    /// The time of the next attempt, or `None` if it could not succeed.
+    pub(super) retry_at: Option<Instant>,
+}
+
+impl Member {
+    /// Returns whether the collection has been deleted, or must be consumed from wherever its cursor is now.
+    pub(super) fn is_obsolete(&self, feed: &dyn Feed) -> bool {
+        self.incarnation.check(feed).is_err()
+            || self.subscription.as_ref().is_ok_and(Subscription::is_displaced)
+    }
+
+    pub(super) fn health(&self) -> Health {
+        match &self.subscription {
+            Ok(subscription) => subscription.health(),
+            Err(Failure { error, retry_at, .. }) => Health {
+                trouble: Some(retry_at.map_or(SubscriptionState::Stopped, |_| SubscriptionState::Retrying)),
+                error: Some(error.to_string()),
+                waiting_for_worker: false,
+            },
+        }
+    }
+}
