@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use stratalog::Result;
-use stratalog::storage::{Access, DirectoryEntry, Mapping, MemoryStorage, Storage, StorageFile, StorageLock};
+use stratalog::storage::{
+    Access, DirectoryEntry, Mapping, MemoryStorage, Space, Storage, StorageFile, StorageLock,
+};
 
 /// A handle to a shared disk. Its locks are invisible to shuttle and must not be held across a yield.
 #[derive(Debug, Clone, Default)]
@@ -24,6 +26,7 @@ struct State {
     fail_at: Option<u64>,
     failed: bool,
     has_pauses: bool,
+    space: Option<Space>,
 }
 
 #[derive(Debug, Default)]
@@ -39,6 +42,18 @@ impl Disk {
         let disk = Disk::default();
         disk.state.lock().unwrap().has_pauses = true;
         disk
+    }
+
+    /// Returns a disk that reports its free space, so that a log can recover after [`fill`](Self::fill).
+    pub(crate) fn with_space() -> Disk {
+        let disk = Disk::default();
+        disk.state.lock().unwrap().space = Some(Space { total_bytes: 4 << 20, available_bytes: 4 << 20 });
+        disk
+    }
+
+    /// Reports from now on that there is no free space, which makes a log refuse to allocate segments for batches.
+    pub(crate) fn fill(&self) {
+        self.state.lock().unwrap().space.as_mut().unwrap().available_bytes = 0;
     }
 
     pub(crate) fn is_durable(&self, payload: &[u8]) -> bool {
@@ -127,6 +142,10 @@ impl Storage for Disk {
     fn sync_directory(&self) -> io::Result<()> {
         yield_point();
         self.memory.sync_directory()
+    }
+
+    fn space(&self) -> Option<Space> {
+        self.state.lock().unwrap().space
     }
 
     fn unix_micros(&self) -> i64 {

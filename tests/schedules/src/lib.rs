@@ -6,10 +6,12 @@
 
 mod close;
 mod commit;
+mod deferral;
 mod delivery;
 mod disk;
 mod harness;
 mod maintenance;
+mod names;
 // The rest of `testkit` uses real threads.
 #[allow(unreachable_pub, reason = "testkit exports it")]
 #[path = "../../testkit/src/pull.rs"]
