@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use stratalog::Result;
@@ -232,6 +233,18 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
     }
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
         self.run("map", || self.file.map(len))
+    }
+}
+
+/// Hooks that make each sync of a file longer by the given time.
+pub struct SlowSyncs(pub Duration);
+
+impl Hooks for SlowSyncs {
+    fn before(&self, operation: &str, _: &str) -> io::Result<()> {
+        if operation == "sync" {
+            thread::sleep(self.0);
+        }
+        Ok(())
     }
 }
 

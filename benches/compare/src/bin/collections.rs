@@ -1,17 +1,19 @@
-//! Prints what purging costs the ingest of many collections, each with a subscription, as a Markdown table.
+//! Prints how ingest through `subscribe_all` depends on the number of collections, as a Markdown table. Linux only.
 
 use std::hint::black_box;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant, SystemTime};
+use std::{env, fs, thread};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;
 use parking_lot::Mutex;
-use stratalog::ingest::{Ingest, OperationRecord};
-use stratalog::{Start, SubscribeOptions, Subscription};
-use stratalog_compare::{compare, interleave, quantile, sample};
+use serde::{Deserialize, Serialize};
+use stratalog::ingest::{Ingest, OperationRecord, Subscriptions};
+use stratalog::{Start, SubscribeOptions};
+use stratalog_compare::{quantile, sample};
 
 const PRODUCERS: u64 = 16;
 const BATCH_RECORDS: usize = 10;
@@ -22,7 +24,7 @@ struct Args {
     /// Directory for temporary data, on the disk to measure
     dir: PathBuf,
     /// Numbers of collections
-    #[arg(long, value_delimiter = ',', default_value = "1,1000,10000", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_delimiter = ',', default_value = "1,1000,10000,100000", value_parser = clap::value_parser!(u32).range(1..))]
     collections: Vec<u32>,
     /// Number of interleaved rounds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
@@ -30,21 +32,27 @@ struct Args {
     /// Duration of one measurement
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Make one measurement with this number of collections, and print it as JSON
+    #[arg(long, hide = true)]
+    child: Option<u32>,
 }
 
 /// The result of one run. The delays are from the append of a batch to its delivery.
+#[derive(Serialize, Deserialize)]
 struct Measurement {
     records_per_second: f64,
     median_millis: f64,
     p99_millis: f64,
+    memory_mebibytes: f64,
 }
 
 /// Subscribes with a cursor, and adds the delay of each batch to `delays`.
-fn subscribe(ingest: &Ingest, name: &str, purge: bool, delays: Arc<Mutex<Vec<f64>>>) -> Result<Subscription> {
-    let options = SubscribeOptions::new().start(Start::cursor("indexer")).purge(purge);
-    Ok(ingest.subscribe(name, options, move |entries| {
+fn subscribe(ingest: &Ingest, delays: Arc<Mutex<Vec<f64>>>) -> Result<Subscriptions> {
+    let options = SubscribeOptions::new().start(Start::cursor("indexer")).purge(true);
+    Ok(ingest.subscribe_all(options, move |_, entries| {
         let now = SystemTime::UNIX_EPOCH.elapsed()?.as_micros() as i64;
-        let batches = entries.iter().step_by(BATCH_RECORDS);
+        // A collection starts with a single record, so this finds the last record of each batch.
+        let batches = entries.iter().filter(|entry| entry.log_offset.0 % BATCH_RECORDS as u64 == 1);
         delays.lock().extend(batches.map(|entry| (now - entry.unix_micros) as f64 / 1e3));
         entries.iter().for_each(|entry| _ = black_box(entry.record.to_record()));
         Ok(())
@@ -69,13 +77,32 @@ fn produce(
     Ok(count)
 }
 
-fn measure(args: &Args, records: &[OperationRecord], collections: u32, purge: bool) -> Result<Measurement> {
+/// Blocks until the consumer has received `batches` batches.
+fn drain(delays: &Mutex<Vec<f64>>, batches: usize) {
+    while delays.lock().len() < batches {
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Returns the anonymous resident memory of this process, which excludes the log's mapped files.
+fn memory_mebibytes() -> Result<f64> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+    Ok(field.context("the process status lacks RssAnon")?.trim().parse::<f64>()? / 1024.0)
+}
+
+fn measure(args: &Args, records: &[OperationRecord], collections: u32) -> Result<Measurement> {
     let dir = tempfile::tempdir_in(&args.dir)?;
     let ingest = Ingest::open(dir.path())?;
     let names: Vec<_> = (0..collections).map(|n| format!("tenant-{n}")).collect();
     let delays = Arc::new(Mutex::new(Vec::new()));
-    let subscriptions = names.iter().map(|name| subscribe(&ingest, name, purge, Arc::clone(&delays)));
-    let subscriptions = subscriptions.collect::<Result<Vec<_>>>()?;
+    let _consumer = subscribe(&ingest, Arc::clone(&delays))?;
+    for name in &names {
+        drop(ingest.collection(name).submit(&[OperationRecord::delete("first")])?);
+    }
+    ingest.sync()?;
+    drain(&delays, names.len());
+    delays.lock().clear();
 
     let start = Instant::now();
     let end = start + Duration::from_secs(args.seconds);
@@ -87,38 +114,49 @@ fn measure(args: &Args, records: &[OperationRecord], collections: u32, purge: bo
             threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a producer panicked"))?);
         counts.sum::<Result<usize>>()
     })?;
-    while subscriptions.iter().any(|subscription| subscription.status().lag_records > 0) {
-        thread::sleep(Duration::from_millis(1));
-    }
+    drain(&delays, count / BATCH_RECORDS);
     let records_per_second = count as f64 / start.elapsed().as_secs_f64();
+    let memory_mebibytes = memory_mebibytes()?;
 
-    for (name, subscription) in names.iter().zip(&subscriptions) {
-        let collection = ingest.collection(name.as_str());
-        subscription.wait_for(collection.stats()?.newest_seq_id, None)?;
-        ensure!(
-            !purge || collection.log_offsets()?.is_empty(),
-            "{name} has consumed records that are not purged"
-        );
-    }
     ingest.close()?;
     let delays = std::mem::take(&mut *delays.lock());
     let median_millis = quantile(delays.clone(), 0.5);
-    Ok(Measurement { records_per_second, median_millis, p99_millis: quantile(delays, 0.99) })
+    Ok(Measurement {
+        records_per_second,
+        median_millis,
+        p99_millis: quantile(delays, 0.99),
+        memory_mebibytes,
+    })
+}
+
+/// Measures in a new process, which has none of the memory of earlier measurements.
+fn measure_in_child(collections: u32) -> Result<Measurement> {
+    eprintln!("measuring {collections} collections");
+    let mut command = Command::new(env::current_exe()?);
+    command.arg(format!("--child={collections}")).args(env::args_os().skip(1));
+    let output = command.stderr(Stdio::inherit()).output()?;
+    ensure!(output.status.success(), "the measurement ended with {}", output.status);
+    Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let records = sample::records()?;
-    println!(
-        "| Collections | Records per second | Purging | Ratio | Delay, ms | Purging | Ratio | p99 | Purging | Ratio |"
-    );
-    println!("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
-    for &collections in &args.collections {
-        let rounds = interleave(args.rounds, |purge| measure(&args, &records, collections, purge))?;
-        let rate = compare(&rounds, 0, |run| run.records_per_second);
-        let delay = compare(&rounds, 1, |run| run.median_millis);
-        let p99 = compare(&rounds, 1, |run| run.p99_millis);
-        println!("| {collections} | {rate} | {delay} | {p99} |");
+    if let Some(collections) = args.child {
+        println!("{}", serde_json::to_string(&measure(&args, &sample::records()?, collections)?)?);
+        return Ok(());
+    }
+    let round = |_| args.collections.iter().copied().map(measure_in_child).collect();
+    let rounds: Vec<Vec<_>> = (0..args.rounds).map(round).collect::<Result<_>>()?;
+    let median = |value: &dyn Fn(&Vec<Measurement>) -> f64| quantile(rounds.iter().map(value).collect(), 0.5);
+    println!("| Collections | Records/s | Ratio to the first row | Delay, ms | p99 | Memory, MiB |");
+    println!("|--:|--:|--:|--:|--:|--:|");
+    for (row, collections) in args.collections.iter().enumerate() {
+        let rate = median(&|round| round[row].records_per_second);
+        let ratio = median(&|round| round[row].records_per_second / round[0].records_per_second);
+        let delay = median(&|round| round[row].median_millis);
+        let p99 = median(&|round| round[row].p99_millis);
+        let memory = median(&|round| round[row].memory_mebibytes);
+        println!("| {collections} | {rate:.0} | {ratio:.2} | {delay:.1} | {p99:.1} | {memory:.0} |");
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Prints the rate of durable producers beside a consumer that saves its cursor and purges, as a Markdown table.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,15 +8,41 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use clap::Parser;
 use parking_lot::Mutex;
-use stratalog::{Batch, Log, Record, Start, Stream, SubscribeOptions};
-use stratalog_compare::quantile;
+use stratalog::storage::DiskStorage;
+use stratalog::{Batch, Log, Options, Record, Start, Stream, SubscribeOptions};
+use stratalog_compare::{compare, interleave, quantile};
+use testkit::wrapped::{SlowSyncs, WrappedStorage};
 
 const RECORD_BYTES: usize = 2048;
-const DURATION: Duration = Duration::from_secs(1);
+const DURATION: Duration = Duration::from_secs(2);
 
-/// The consumer's `linger`, or `None` for no consumer.
-const CONSUMERS: [Option<Duration>; 4] =
-    [None, Some(Duration::ZERO), Some(Duration::from_millis(2)), Some(Duration::from_millis(20))];
+/// A workload, which runs with and without its consumer.
+#[derive(Clone, Copy)]
+struct Case {
+    producers: usize,
+    batch_records: usize,
+    /// The time that is added to each sync, as on a network volume.
+    sync_millis: u64,
+    /// The time that the callback waits for its sink.
+    callback_millis: u64,
+}
+
+const LONE_PRODUCER: Case = Case { producers: 1, batch_records: 1, sync_millis: 0, callback_millis: 0 };
+
+const CASES: [Case; 5] = [
+    LONE_PRODUCER,
+    Case { sync_millis: 4, ..LONE_PRODUCER },
+    Case { sync_millis: 4, callback_millis: 2, ..LONE_PRODUCER },
+    Case { batch_records: 100, ..LONE_PRODUCER },
+    Case { producers: 16, ..LONE_PRODUCER },
+];
+
+/// The result of one run. The delays are from the start of an append to the delivery of its records.
+struct Measurement {
+    records_per_second: f64,
+    median_millis: f64,
+    p99_millis: f64,
+}
 
 /// Measure producers with and without a consumer.
 #[derive(Debug, Parser)]
@@ -40,56 +66,62 @@ fn produce(stream: &Stream, records: usize, start: Instant) -> stratalog::Result
     Ok(count)
 }
 
-/// Returns the records per second, and the median and p99 of the milliseconds from append to delivery.
-fn measure(args: &Args, producers: usize, records: usize, linger: Option<Duration>) -> Result<[f64; 3]> {
+fn open(dir: &Path, case: Case) -> stratalog::Result<Log> {
+    if case.sync_millis == 0 {
+        return Log::open(dir);
+    }
+    let syncs = SlowSyncs(Duration::from_millis(case.sync_millis));
+    Options::new().open_storage(Arc::new(WrappedStorage::new(Arc::new(DiskStorage::existing(dir)?), syncs)))
+}
+
+fn measure(args: &Args, case: Case, has_consumer: bool) -> Result<Measurement> {
     let dir = tempfile::tempdir_in(&args.dir)?;
-    let stream = Log::open(&dir)?.stream("queue");
+    let stream = open(dir.path(), case)?.stream("queue");
     let start = Instant::now();
     let delays = Arc::new(Mutex::new(Vec::new()));
-    let subscribe = |linger| {
+    let subscribe = || {
         let options = SubscribeOptions::new().start(Start::cursor("consumer")).purge(true);
         let delays = Arc::clone(&delays);
-        stream.subscribe(options.linger(linger), move |records: &[Record]| {
+        stream.subscribe(options, move |records: &[Record]| {
             let now = start.elapsed().as_secs_f64();
             let times = records.iter().filter_map(|record| record.payload.first_chunk());
             delays.lock().extend(times.map(|time| (now - f64::from_le_bytes(*time)) * 1e3));
+            thread::sleep(Duration::from_millis(case.callback_millis));
             Ok(())
         })
     };
-    let subscription = linger.map(subscribe).transpose()?;
+    let subscription = has_consumer.then(subscribe).transpose()?;
     let count = thread::scope(|scope| {
-        let threads: Vec<_> =
-            (0..producers).map(|_| scope.spawn(|| produce(&stream, records, start))).collect();
+        let threads: Vec<_> = (0..case.producers)
+            .map(|_| scope.spawn(|| produce(&stream, case.batch_records, start)))
+            .collect();
         let counts =
             threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a producer panicked")));
         counts.map(|count| Ok(count??)).sum::<Result<usize>>()
     })?;
-    let rate = count as f64 / start.elapsed().as_secs_f64();
+    let records_per_second = count as f64 / start.elapsed().as_secs_f64();
     if let Some((subscription, last)) = subscription.zip(stream.stats()) {
         subscription.wait_for(last.last_seq_id, None)?;
     }
     let delays = std::mem::take(&mut *delays.lock());
-    Ok([rate, quantile(delays.clone(), 0.5), quantile(delays, 0.99)])
+    let median_millis = quantile(delays.clone(), 0.5);
+    Ok(Measurement { records_per_second, median_millis, p99_millis: quantile(delays, 0.99) })
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
     println!(
-        "| Producers | Batch | `linger` | Records per second | Ratio | Delay, ms | p99 |\n|--:|--:|---|--:|--:|--:|--:|"
+        "| Producers | Batch | Added to a sync, ms | Callback, ms | Records/s alone | With the consumer | Ratio | Delay, ms | p99 |"
     );
-    for (producers, records) in [(1, 1), (16, 1), (1, 100)] {
-        let round = |_| CONSUMERS.iter().map(|linger| measure(&args, producers, records, *linger)).collect();
-        let rounds = (0..args.rounds).map(round).collect::<Result<Vec<Vec<_>>>>()?;
-        for (index, linger) in CONSUMERS.iter().enumerate().skip(1) {
-            let median =
-                |value: &dyn Fn(&Vec<[f64; 3]>) -> f64| quantile(rounds.iter().map(value).collect(), 0.5);
-            let [rate, delay, p99] = [0, 1, 2].map(|k| median(&|round| round[index][k]));
-            let ratio = median(&|round| round[index][0] / round[0][0]);
-            let linger = linger.unwrap_or_default();
-            println!(
-                "| {producers} | {records} | {linger:?} | {rate:.0} | {ratio:.2} | {delay:.2} | {p99:.1} |"
-            );
-        }
+    println!("|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
+    for case @ Case { producers, batch_records, sync_millis, callback_millis } in CASES {
+        let rounds = interleave(args.rounds, |has_consumer| measure(&args, case, has_consumer))?;
+        let rates = compare(&rounds, 0, |run| run.records_per_second);
+        let delay = quantile(rounds.iter().map(|[_, run]| run.median_millis).collect(), 0.5);
+        let p99 = quantile(rounds.iter().map(|[_, run]| run.p99_millis).collect(), 0.5);
+        println!(
+            "| {producers} | {batch_records} | {sync_millis} | {callback_millis} | {rates} | {delay:.2} | {p99:.1} |"
+        );
     }
     Ok(())
 }

@@ -6,25 +6,15 @@ use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{Log, Start, SubscribeOptions};
-use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::wrapped::{SlowSyncs, WrappedStorage};
 use testkit::{TIMEOUT, open, quiet_options, spawn_with, stream, wait_until};
 
 const BATCHES: u64 = 20;
 
-/// A disk whose syncs are much longer than any delay of the producer's thread between two appends.
-struct SlowSyncs;
-
-impl Hooks for SlowSyncs {
-    fn before(&self, operation: &str, _: &str) -> std::io::Result<()> {
-        if operation == "sync" {
-            thread::sleep(Duration::from_millis(100));
-        }
-        Ok(())
-    }
-}
-
+/// Opens a log whose syncs are much longer than any delay of the producer's thread between two appends.
 fn slow_log() -> Log {
-    open(&quiet_options(), &WrappedStorage::new(Arc::new(MemoryStorage::new()), SlowSyncs))
+    let syncs = SlowSyncs(Duration::from_millis(100));
+    open(&quiet_options(), &WrappedStorage::new(Arc::new(MemoryStorage::new()), syncs))
 }
 
 /// Appends like a producer that needs a moment to prepare each batch, and checks the number of syncs.
