@@ -1,8 +1,9 @@
 //! An async service with a collection for each tenant, and one indexer for all of them. Needs the `async` feature.
 //!
 //! Tenants appear by writing. The indexer finds them, retries for each on its own while the search index is down,
-//! and purges what it has indexed. A tenant that writes faster than it can be indexed has to wait. The same code
-//! works with an `Ingest` that is connected to the service or to PostgreSQL.
+//! and purges what it has indexed. A tenant that writes faster than it can be indexed has to wait. A tenant is deleted
+//! through the log, so that no callback can write its documents back. The same code works with an `Ingest` that is
+//! connected to the service or to PostgreSQL.
 //!
 //! ```sh
 //! cargo run --example tenants
@@ -14,10 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stratalog::ingest::{Ingest, LogRecord, OperationRecord, Subscriptions};
-use stratalog::{Start, StreamName, SubscribeOptions};
+use stratalog::{Start, StreamId, StreamName, SubscribeOptions, Uuid};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -26,10 +28,14 @@ const CURSOR: &str = "indexer";
 const MAX_BACKLOG: u64 = 100;
 /// How long a request waits for the indexer before it is refused.
 const MAX_WAIT: Duration = Duration::from_secs(10);
+/// How long the indexer waits for the search index. Calls that hang would occupy the threads of other tenants.
+const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
+/// The ID of a tenant's last record, which tells each consumer to forget the tenant. No document may have it.
+const TENANT_DELETED: &str = "$tenant-deleted";
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // This reports each tenant whose indexing fails or stops.
+    // This reports the failures of the indexer.
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let directory = tempfile::tempdir()?;
     let index = Arc::new(SearchIndex::default());
@@ -37,13 +43,18 @@ async fn main() -> Result<()> {
 
     index.is_down.store(true, Ordering::SeqCst);
     let mut clients = JoinSet::new();
-    for tenant in ["acme", "globex", "initech"] {
+    // Each tenant gets a new ID, so that it can never inherit anything from a deleted one.
+    let tenants = [(); 3].map(|()| StreamId::from(Uuid::new_v4()));
+    for tenant in tenants {
         clients.spawn(run_client(service.clone(), tenant));
     }
     tokio::time::sleep(Duration::from_millis(200)).await;
     service.print_status().await?;
     index.is_down.store(false, Ordering::SeqCst);
     clients.join_all().await.into_iter().collect::<Result<()>>()?;
+
+    service.delete_tenant(tenants[0]).await?;
+    println!("{} is deleted", tenants[0]);
 
     service.shut_down().await?;
     for (tenant, documents) in index.tenants.lock().await.iter() {
@@ -53,7 +64,7 @@ async fn main() -> Result<()> {
 }
 
 /// Uploads 500 documents, and waits until they can be searched.
-async fn run_client(service: Service, tenant: &'static str) -> Result<()> {
+async fn run_client(service: Service, tenant: StreamId) -> Result<()> {
     for request in 0..50 {
         let documents: Vec<_> = (0..10)
             .map(|n| OperationRecord::upsert(format!("{request}/{n}")).embedding([0.5, 1.0]))
@@ -74,20 +85,33 @@ impl Service {
         let runtime = Handle::current();
         let options = SubscribeOptions::new().start(Start::cursor(CURSOR)).purge(true);
         // Callbacks run on the log's own threads, where they may block. Returning acknowledges the records.
-        let indexer = ingest
-            .subscribe_all(options, move |tenant, entries| runtime.block_on(index.apply(tenant, entries)))?;
+        let indexer = ingest.subscribe_all(options, move |tenant, entries| {
+            runtime.block_on(async { timeout(INDEX_TIMEOUT, index.apply(tenant, entries)).await? })
+        })?;
         Ok(Service { ingest, indexer: Arc::new(indexer) })
     }
 
     /// Handles a request. The documents are durable when this returns, and are indexed in the background.
-    async fn upload(&self, tenant: &str, documents: &[OperationRecord]) -> Result<()> {
+    async fn upload(&self, tenant: StreamId, documents: &[OperationRecord]) -> Result<()> {
+        if documents.iter().any(|document| document.id == TENANT_DELETED) {
+            return Err(format!("the ID {TENANT_DELETED} is reserved").into());
+        }
         self.limit_backlog(tenant, MAX_BACKLOG).await?;
         self.ingest.collection(tenant).append_async(documents).await?;
         Ok(())
     }
 
+    /// Deletes a tenant whose uploads have ended. After an error or a crash, call this again.
+    async fn delete_tenant(&self, tenant: StreamId) -> Result<()> {
+        let collection = self.ingest.collection(tenant);
+        collection.append_async(&[OperationRecord::delete(TENANT_DELETED)]).await?;
+        // Deleting the collection discards its records, so every consumer must first have passed the last one.
+        self.limit_backlog(tenant, 0).await?;
+        Ok(spawn_blocking(move || collection.delete()).await??)
+    }
+
     /// Waits for the indexer to catch up if more than `limit` of the tenant's records are waiting for it.
-    async fn limit_backlog(&self, tenant: &str, limit: u64) -> Result<()> {
+    async fn limit_backlog(&self, tenant: StreamId, limit: u64) -> Result<()> {
         let collection = self.ingest.collection(tenant);
         let indexer = Arc::clone(&self.indexer);
         let wait = move || {
@@ -120,7 +144,7 @@ impl Service {
 /// Stands in for the async client of a search engine.
 #[derive(Default)]
 struct SearchIndex {
-    tenants: Mutex<BTreeMap<String, BTreeMap<String, OperationRecord>>>,
+    tenants: Mutex<BTreeMap<StreamId, BTreeMap<String, OperationRecord>>>,
     is_down: AtomicBool,
 }
 
@@ -131,10 +155,18 @@ impl SearchIndex {
             return Err("the search index is down".into());
         }
         let mut tenants = self.tenants.lock().await;
-        let documents = tenants.entry(tenant.to_string()).or_default();
-        // A batch may be delivered again, which an upsert tolerates. The index keeps copies, because an entry would
-        // keep its whole segment on the disk.
-        documents.extend(entries.iter().map(|entry| (entry.record.id().to_owned(), entry.to_record())));
+        // A batch may be delivered again, which both operations tolerate.
+        for entry in entries {
+            if entry.record.id() == TENANT_DELETED {
+                tenants.remove(&tenant.id());
+            } else {
+                // The index keeps a copy, because an entry would keep its whole segment on the disk.
+                tenants
+                    .entry(tenant.id())
+                    .or_default()
+                    .insert(entry.record.id().to_owned(), entry.to_record());
+            }
+        }
         Ok(())
     }
 }

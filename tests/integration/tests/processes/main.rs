@@ -14,6 +14,7 @@ mod memory_maps;
 mod resource_limits;
 #[cfg(target_os = "linux")]
 mod telemetry;
+mod tenant_deletion;
 #[cfg(target_os = "linux")]
 mod threads;
 
