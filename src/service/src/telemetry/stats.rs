@@ -98,9 +98,12 @@ pub(super) struct Stats {
 /// Totals over all cursors that share a name.
 #[derive(Debug, Clone, Default, Serialize)]
 struct CursorStats {
+    /// The number of collections whose purges the cursor holds back.
     collections: u64,
     /// The number of unconsumed records.
     lag_records: u64,
+    /// Whether the cursor is log-wide, in which case the totals include the collections that lack it.
+    log_wide: bool,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -127,7 +130,6 @@ impl Stats {
         let mut collections = state.ingest.collections()?;
         let offsets: HashMap<_, _> =
             collections.iter().map(|info| (info.id, info.status.log_offsets.clone())).collect();
-        let records = |range: &Range<LogOffset>| range.end.0 - range.start.0;
         collections.retain(|info| !info.status.log_offsets.is_empty());
         collections.sort_by_key(|info| Reverse((bytes.get(&info.id), records(&info.status.log_offsets))));
         let largest = collections.iter().take(MAX_LISTED).map(|info| CollectionStats {
@@ -247,7 +249,12 @@ impl Stats {
             set("producers", "Producers tracked for deduplication", self.producers);
         }
         for (name, cursor) in &self.cursors {
-            set_named("cursors", "Cursors, by name", name, cursor.collections as f64);
+            set_named(
+                "cursors",
+                "Cursors, by name; a log-wide one counts in every collection",
+                name,
+                cursor.collections as f64,
+            );
             set_named(
                 "cursor_lag_records",
                 "Unconsumed records, by cursor name",
@@ -276,25 +283,44 @@ fn set_named(metric: &str, help: &'static str, name: &str, value: f64) {
     gauge!(description: help, format!("stratalog_{metric}"), "name" => name).set(value);
 }
 
+/// Returns the number of records in a range of log offsets.
+fn records(range: &Range<LogOffset>) -> u64 {
+    range.end.0.saturating_sub(range.start.0)
+}
+
 impl CursorStats {
+    /// Sums the cursors by name. The two listings are not of one moment, so a cursor may be outside the `offsets` of
+    /// its collection, or the collection may be missing.
     fn by_name(
         cursors: Vec<Cursor>,
         offsets: &HashMap<StreamId, Range<LogOffset>>,
     ) -> BTreeMap<String, CursorStats> {
-        let mut totals = BTreeMap::<_, CursorStats>::new();
-        let mut consumers = BTreeMap::<_, CursorStats>::new();
+        let (log_wide, cursors): (Vec<_>, Vec<_>) =
+            cursors.into_iter().partition(|cursor| cursor.stream == StreamId::ALL);
+        // A log-wide cursor lags by every record, except those that a collection's own cursor has passed.
+        let whole_log = CursorStats {
+            collections: offsets.len() as u64,
+            lag_records: offsets.values().map(records).sum(),
+            log_wide: true,
+        };
+        let mut consumers: BTreeMap<_, _> =
+            log_wide.into_iter().map(|cursor| (cursor.name, whole_log.clone())).collect();
         for cursor in cursors {
-            let next = cursor.log_offset.next();
-            let lag = offsets
-                .get(&cursor.stream)
-                .map_or(0, |range| range.end.0.saturating_sub(next.max(range.start).0));
-            consumers.entry(cursor.name).or_default().add(1, lag);
+            let Range { start, end } = offsets.get(&cursor.stream).cloned().unwrap_or_default();
+            let next = cursor.log_offset.next().max(start).min(end);
+            let stats = consumers.entry(cursor.name).or_default();
+            if stats.log_wide {
+                stats.lag_records = stats.lag_records.saturating_sub(records(&(start..next)));
+            } else {
+                stats.add(1, records(&(next..end)));
+            }
         }
         let mut consumers = Vec::from_iter(consumers);
         consumers.sort_by_key(|(_, stats)| Reverse(stats.lag_records));
-        for (rank, (name, stats)) in consumers.into_iter().enumerate() {
-            let name = if rank < MAX_CURSOR_NAMES { name } else { OTHER_CURSORS.to_owned() };
-            totals.entry(name).or_default().add(stats.collections, stats.lag_records);
+        let mut consumers = consumers.into_iter();
+        let mut totals: BTreeMap<_, _> = consumers.by_ref().take(MAX_CURSOR_NAMES).collect();
+        for (_, stats) in consumers {
+            totals.entry(OTHER_CURSORS.to_owned()).or_default().add(stats.collections, stats.lag_records);
         }
         totals
     }

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 
+use serde_json::{Value, json};
 use stratalog::ingest::OperationRecord;
-use stratalog::{LogOffset, SubscribeOptions};
+use stratalog::{LogOffset, Start, SubscribeOptions};
 use stratalog_service::v1::SubmitRequest;
 use testkit::wait_until;
 
@@ -103,6 +104,55 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
     wait_for_metric(status, "uncompacted_records", 7);
     service.report_deleted(&[id]).await;
     wait_for_metric(status, "uncompacted_records", 0);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lag_of_log_wide_cursor_includes_collections_that_lack_it() {
+    let service = TestServer::with_config(enable_status).await;
+    let status = service.status_address.unwrap();
+    let ingest = &service.ingest;
+    let append = |name: &str, count| {
+        ingest.submit_embeddings(name, &vec![OperationRecord::delete("a"); count]).unwrap()
+    };
+    let cursors_on_page = || {
+        let response = http_get(status, "/status.json");
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
+        serde_json::from_str::<Value>(body).unwrap()["cursors"].take()
+    };
+    drop(ingest.subscribe_all(Start::cursor("indexer"), |_, _| Ok(())).unwrap());
+
+    let unvisited = append("unvisited", 40);
+    ingest.collection("unvisited").cursor("audit").advance(unvisited[29]).unwrap();
+    let behind = append("behind", 5);
+    ingest.collection("behind").cursor("indexer").advance(behind[2]).unwrap();
+    ingest.collection("behind").purge(behind[0]).unwrap();
+    let consumed = append("consumed", 3);
+    ingest.collection("consumed").cursor("indexer").advance(consumed[2]).unwrap();
+    for name in ["deleted", "recreated"] {
+        append(name, 7);
+        ingest.delete_log(name).unwrap();
+    }
+    append("recreated", 1);
+
+    let lag = 40 + 2 + 1;
+    // This is the sum that the CLI shows.
+    assert_eq!(
+        ingest.backlogs("indexer", 1).unwrap().iter().map(|backlog| backlog.records).sum::<u64>(),
+        lag
+    );
+    let metrics = current_metrics(status);
+    assert!(
+        metrics.contains(&format!("stratalog_cursor_lag_records{{name=\"indexer\"}} {lag}\n")),
+        "{metrics}"
+    );
+    let indexer = json!({ "collections": 4, "lag_records": lag, "log_wide": true });
+    let audit = json!({ "collections": 1, "lag_records": 10, "log_wide": false });
+    assert_eq!(cursors_on_page(), json!({ "audit": audit, "indexer": indexer }));
+
+    assert!(ingest.retire_cursor("indexer").unwrap());
+    assert!(!current_metrics(status).contains("indexer"));
+    assert_eq!(cursors_on_page(), json!({ "audit": audit }));
     service.shutdown().await;
 }
 
