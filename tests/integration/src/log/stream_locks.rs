@@ -1,13 +1,15 @@
 //! Changes to different streams share their syncs, and those to one stream stay in order.
 
-use std::thread;
+use std::path::Path;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{Durability, Error, Log, Retention, SeqId, Start, SubscribeOptions};
+use stratalog::{Durability, Error, Log, LogOffset, Retention, SeqId, Start, SubscribeOptions};
 use testkit::shared_syncs::SlowLog;
 use testkit::wrapped::Gate;
-use testkit::{batch, quiet_options, spawn_with, stream, wait_until};
+use testkit::{batch, fill, log_offsets, manual_options, quiet_options, spawn_with, stream, wait_until};
 
 #[test]
 fn operations_on_different_streams_share_their_syncs() {
@@ -76,4 +78,65 @@ fn purge_never_passes_a_cursor_that_is_being_created_or_rolled_back() {
             assert_eq!(log.admin().overrun_cursors(), [], "a {change_name} during {purge_name}");
         }
     }
+}
+
+/// Opens a log without background threads, whose syncs wait while the gate is closed.
+fn gated_log() -> (Gate, Log) {
+    let gate = Gate::default();
+    let log = manual_options().open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
+    (gate, log)
+}
+
+/// Holds `first` in its sync until `second` has got as far as it can, and returns the result of `second`.
+fn during_sync<T: Send>(gate: &Gate, first: impl FnOnce() + Send, second: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| {
+        gate.close();
+        scope.spawn(first);
+        gate.wait_until_blocked();
+        let (on_start, started) = mpsc::channel();
+        let second = scope.spawn(move || {
+            on_start.send(fs::canonicalize("/proc/thread-self")).unwrap();
+            second()
+        });
+        match started.recv().unwrap() {
+            // No other thread uses the log, so this one can only be waiting for the first.
+            Ok(task) => wait_until("the second change waits", || second.is_finished() || is_asleep(&task)),
+            // Other systems do not show whether a thread waits. A correct log passes after a pause of any length.
+            Err(_) => thread::sleep(Duration::from_millis(100)),
+        }
+        gate.open();
+        second.join().unwrap()
+    })
+}
+
+/// Returns whether the thread with the directory `task` in `/proc` is blocked.
+fn is_asleep(task: &Path) -> bool {
+    fs::read_to_string(task.join("status")).is_ok_and(|status| status.contains("State:\tS"))
+}
+
+#[test]
+fn advance_never_restores_a_cursor_that_is_being_removed() {
+    let (gate, log) = gated_log();
+    let last = fill(&log, stream(1), 2);
+    let consumer = log.stream(stream(1)).cursor("c");
+    consumer.open().unwrap();
+
+    let remove = || assert!(log.stream(stream(1)).cursor("c").remove().unwrap());
+    let result = during_sync(&gate, remove, || consumer.advance(last));
+    assert_eq!(log.cursors(), []);
+    assert!(matches!(result, Err(Error::CursorReset { .. })), "{result:?}");
+}
+
+/// The purge frees its segments without regard to a fork that commits after it.
+#[test]
+fn fork_never_inherits_records_that_are_being_purged() {
+    let (gate, log) = gated_log();
+    let source = log.stream(stream(1));
+    let upto = fill(&log, stream(1), 40);
+    fill(&log, stream(1), 2);
+
+    let purge = || _ = source.purge(upto).unwrap();
+    during_sync(&gate, purge, || source.fork(stream(2), LogOffset(1))).unwrap();
+    assert_eq!(log.stream(stream(2)).purge_point(), source.purge_point());
+    assert_eq!(log_offsets(&log, stream(2)), [41, 42]);
 }
