@@ -238,6 +238,24 @@ fn retention_runs_in_background() {
 }
 
 #[test]
+fn new_segment_makes_a_round_due() {
+    // Regular rounds are an hour of real time apart.
+    const MAX_AGE_SECS: u64 = 64 * 3_600;
+    let clock = ClockedStorage::at(0);
+    let log = open(&small_options().retention_up_to_cursors(max_age_secs(MAX_AGE_SECS)), &clock);
+    // The round that follows the opening of the log can purge at most one of these streams.
+    for id in [1, 2] {
+        let expiring = log.stream(stream(id));
+        expiring.append(batch(0, 1, 100)).unwrap();
+        clock.advance(2 * MAX_AGE_SECS as i64 * SECOND);
+        wait_until("the growth of the log starts a round", || {
+            log.stream(stream(3)).append(batch(0, 1, 1_000)).unwrap();
+            expiring.purge_point().is_some()
+        });
+    }
+}
+
+#[test]
 fn apply_retention_on_demand() {
     let clock = ClockedStorage::at(0);
     let log = open(&small_options(), &clock);
