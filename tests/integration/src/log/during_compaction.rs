@@ -1,11 +1,12 @@
-//! Tests the calls that are made while a compaction is in the middle of a copy.
+//! Tests the calls that are made while a compaction is in progress.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{CompactOptions, Error, Log, Options, Record, Result, StreamId};
-use testkit::wrapped::{HookedStorage, no_hook};
+use stratalog::{CompactOptions, Error, Log, Options, Record, Result, Retention, StreamId};
+use testkit::wrapped::{Gate, HookedStorage, no_hook};
 use testkit::*;
 
 const KEPT: StreamId = StreamId::from_u128(1);
@@ -196,4 +197,144 @@ fn compact_returns_while_purges_keep_coming() {
     let count = copies.into_iter().map_while(|pause| pause).take(20).inspect(|_| run_queue()).count();
     compaction.join().unwrap().unwrap();
     assert!((1..20).contains(&count), "{count} copies");
+}
+
+/// Returns a closed log of four segments, in which every other record is deleted.
+fn half_deleted_log() -> MemoryStorage {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options().compact_in_background(None), &storage);
+    for n in 0..200 {
+        log.stream(if n % 2 == 0 { KEPT } else { DELETED }).append(batch(n, 1, 1_000)).unwrap();
+    }
+    log.stream(DELETED).delete().unwrap();
+    log.close().unwrap();
+    storage
+}
+
+/// Returns a limit that ends in the first segment of a [`half_deleted_log`].
+fn size_limit() -> Retention {
+    Retention::new().max_log_bytes(100_000)
+}
+
+/// How far a compaction gets while a round of retention is paused.
+#[derive(Clone, Copy, PartialEq)]
+enum Progress {
+    /// The first segment has a new file, but is still in the list of segments.
+    Renamed,
+    Finished,
+}
+
+/// Applies the [`size_limit`], and compacts the log just before retention opens the first segment for
+/// the `nth` time. Returns the number of purged records, and whether retention has opened it that often.
+fn compact_during_retention(nth: i64, progress: Progress) -> (u64, bool) {
+    let options = manual_options().compact_in_background(None);
+    let storage = half_deleted_log();
+    let first = segment_names(&storage).remove(0);
+    let copy = format!("{first}.tmp");
+    let opens_left = Arc::new(AtomicI64::new(i64::MAX));
+    let before_open = Gate::default();
+    let after_rename = Gate::default();
+    let before = {
+        let opens_left = Arc::clone(&opens_left);
+        let gate = before_open.clone();
+        move |operation: &str, file: &str| {
+            if operation == "open" && file == first && opens_left.fetch_sub(1, Ordering::SeqCst) == 1 {
+                gate.pass();
+            }
+            Ok(())
+        }
+    };
+    let gate = after_rename.clone();
+    let after = move |operation: &str, file: &str| {
+        if operation == "rename" && file == copy {
+            gate.pass();
+        }
+        Ok(())
+    };
+    let log = open(&options, &HookedStorage::around(Arc::new(storage), Arc::new(before), Arc::new(after)));
+    // The first round opens the files for their sizes, under a lock that it must not hold while it is paused.
+    log.apply_retention(&Retention::new().max_log_bytes(u64::MAX), None).unwrap();
+
+    before_open.close();
+    after_rename.close();
+    opens_left.store(nth, Ordering::SeqCst);
+    let retention = spawn_with(&log, |log| log.apply_retention(&size_limit(), None));
+    let has_decided = || retention.is_finished() || log.stream(KEPT).purge_point().is_some();
+    wait_until("retention pauses or purges", || opens_left.load(Ordering::SeqCst) <= 0 || has_decided());
+    let is_paused = !has_decided();
+    if is_paused {
+        let compaction = spawn_with(&log, |log| log.compact(&CompactOptions::new()));
+        after_rename.wait_until_blocked();
+        if progress == Progress::Renamed {
+            before_open.open();
+            wait_until("retention purges", has_decided);
+        }
+        after_rename.open();
+        compaction.join().unwrap().unwrap();
+    }
+    before_open.open();
+    after_rename.open();
+    (retention.join().unwrap().unwrap(), is_paused)
+}
+
+/// A position that retention has noted in the old file belongs to a later batch in the new one.
+fn assert_size_limit_purges_only_the_excess(progress: Progress) {
+    let (excess, _) = compact_during_retention(i64::MAX, progress);
+    assert!(excess > 0);
+    for nth in 1.. {
+        let (purged, was_paused) = compact_during_retention(nth, progress);
+        assert_eq!(purged, excess, "with a compaction before open {nth}");
+        if !was_paused {
+            assert!(nth > 1, "retention did not open the segment");
+            break;
+        }
+    }
+}
+
+#[test]
+fn size_limit_keeps_its_records_if_a_segment_is_replaced() {
+    assert_size_limit_purges_only_the_excess(Progress::Finished);
+}
+
+#[test]
+fn size_limit_keeps_its_records_while_a_segment_is_being_replaced() {
+    assert_size_limit_purges_only_the_excess(Progress::Renamed);
+}
+
+#[test]
+fn size_limit_forgets_the_positions_of_earlier_rounds_while_a_segment_is_being_replaced() {
+    let purged_offset = |compacts: bool| {
+        let after_rename = Gate::default();
+        let gate = after_rename.clone();
+        let storage = half_deleted_log();
+        let copy = format!("{}.tmp", segment_names(&storage)[0]);
+        let after = move |operation: &str, file: &str| {
+            if operation == "rename" && file == copy {
+                gate.pass();
+            }
+            Ok(())
+        };
+        let options = manual_options().compact_in_background(None).retention_up_to_cursors(size_limit());
+        let log = open(&options, &HookedStorage::around(Arc::new(storage), no_hook(), Arc::new(after)));
+        let purged_offset = || log.stream(KEPT).purge_point().map(|point| point.log_offset);
+        log.run_maintenance().unwrap();
+        let before = purged_offset();
+
+        let compaction = compacts.then(|| {
+            after_rename.close();
+            let compaction = spawn_with(&log, |log| log.compact(&CompactOptions::new()));
+            after_rename.wait_until_blocked();
+            compaction
+        });
+        log.stream(KEPT).append(batch(0, 1, 1_000)).unwrap();
+        let round = spawn_with(&log, Log::run_maintenance);
+        wait_until("the next round purges", || purged_offset() > before);
+        after_rename.open();
+        round.join().unwrap().unwrap();
+        if let Some(compaction) = compaction {
+            compaction.join().unwrap().unwrap();
+        }
+        purged_offset()
+    };
+    assert_eq!(purged_offset(true), purged_offset(false));
 }
