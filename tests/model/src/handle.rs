@@ -12,7 +12,7 @@ use stratalog::{
 
 use crate::payload::{Codec, RecordId};
 use crate::program::Layer;
-use crate::state::stream_id;
+use crate::state::{cursor_streams, stream_id};
 
 /// An inline subscription to stream 0.
 #[derive(Default)]
@@ -121,6 +121,13 @@ impl Handle {
         })
     }
 
+    pub(crate) fn open_cursor(&self, stream: u64, name: &str) -> Result<Cursor> {
+        match self {
+            Handle::Ingest(ingest) => to_log_result(ingest.collection(stream_id(stream)).cursor(name).open()),
+            _ => self.log().stream(stream_id(stream)).cursor(name).open(),
+        }
+    }
+
     pub(crate) fn advance(&self, stream: u64, name: &str, seq: u64) -> Result<Cursor> {
         // A cursor that has been rolled back must be opened first.
         let cursor = self.log().stream(stream_id(stream)).cursor(name);
@@ -156,6 +163,17 @@ impl Handle {
             }
             _ => self.log().stream(stream_id(stream)).cursor(name).remove(),
         }
+    }
+
+    pub(crate) fn retire_cursor(&self, name: &str) -> Result<bool> {
+        if let Handle::Ingest(ingest) = self {
+            return to_log_result(ingest.retire_cursor(name));
+        }
+        let mut existed = false;
+        for stream in cursor_streams() {
+            existed |= self.drop_cursor(stream, name)?;
+        }
+        Ok(existed)
     }
 
     pub(crate) fn purge(&self, stream: u64, upto: u64) -> Result<PurgePoint> {

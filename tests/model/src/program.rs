@@ -159,6 +159,12 @@ pub enum Op {
     Rollback { stream: u64, name: u64, to: u8 },
     /// Drops a cursor.
     DropCursor { stream: u64, name: u64 },
+    /// Creates a log-wide cursor.
+    CreateLogWide { name: u64 },
+    /// Creates a missing cursor at the purge point, as a consumer does when it first visits a stream.
+    OpenCursor { stream: u64, name: u64 },
+    /// Drops a cursor from the log and from every stream.
+    Retire { name: u64 },
     /// Sets an attribute, or removes it if `value` is `None`.
     Attribute { stream: u64, key: u64, value: Option<u8> },
     /// Purges a prefix of a stream.
@@ -249,7 +255,11 @@ impl Program {
         let sessions = 2 + source.below(5);
         let sessions =
             (0..sessions).map(|_| Session::generate(source, ingest, durability, threads)).collect();
-        Program { disk_seed: disk_seed ^ (source.below(65_536) << 40), ingest, sessions }
+        let mut program = Program { disk_seed: disk_seed ^ (source.below(65_536) << 40), ingest, sessions };
+        if source.one_in(6) {
+            program.add_log_wide_cursors(source);
+        }
+        program
     }
 
     /// Generates a program that repeatedly fills and purges one stream, so that segment files are recycled.
@@ -290,7 +300,22 @@ impl Program {
             session.ops = (0..count).map(|_| Op::generate_retention(source, &mut streams)).collect();
             session
         });
-        Program { disk_seed, ingest: false, sessions: sessions.collect() }
+        let mut program = Program { disk_seed, ingest: false, sessions: sessions.collect() };
+        if source.one_in(3) {
+            program.add_log_wide_cursors(source);
+        }
+        program
+    }
+
+    /// Inserts the operations of consumers of all streams. Only some programs have them, because a log-wide cursor
+    /// blocks most of the purges that lead to reclamation and compaction.
+    fn add_log_wide_cursors(&mut self, source: &mut Source<'_>) {
+        for Session { ops, .. } in &mut self.sessions {
+            for _ in 0..=ops.len() / 6 {
+                let index = source.below(ops.len() as u64 + 1) as usize;
+                ops.insert(index, Op::generate_log_wide(source));
+            }
+        }
     }
 
     /// Returns whether retention may purge past a cursor in any session.
@@ -495,6 +520,15 @@ impl Op {
             42 => Op::Seek { ago: source.below(40) },
             43 => Op::Follow,
             _ => Op::generate(source),
+        }
+    }
+
+    fn generate_log_wide(source: &mut Source<'_>) -> Op {
+        let (stream, name) = source.pair_below(STREAMS, 2);
+        match source.below(7) {
+            0..=2 => Op::CreateLogWide { name },
+            3..=4 => Op::OpenCursor { stream, name },
+            _ => Op::Retire { name },
         }
     }
 

@@ -15,7 +15,7 @@ use crate::payload::{RecordId, find_records};
 use crate::program::{AppendMode, Limits, Op, STREAMS, Session, SyncMode};
 use crate::retention::{PerStream, Policy, TICK_MICROS};
 use crate::run::{Run, options};
-use crate::state::{Entry, State, Step, cursor_name, producer_id, stream_id};
+use crate::state::{Entry, LOG_WIDE, State, Step, cursor_name, cursor_streams, producer_id, stream_id};
 use crate::violation::{CheckResult, Violation};
 
 pub(crate) struct SessionRunner<'a> {
@@ -77,6 +77,9 @@ impl<'a> SessionRunner<'a> {
                     return Err(Violation::new("P6", expected, format!("{dropped}")));
                 }
             }
+            Op::CreateLogWide { name } => self.create_cursor(run, LOG_WIDE, name)?,
+            Op::OpenCursor { stream, name } => self.create_cursor(run, stream, name)?,
+            Op::Retire { name } => self.retire(run, name)?,
             Op::Attribute { stream, key, value } => self.set_attribute(run, stream, key, value)?,
             Op::Purge { stream, to } => self.purge(run, stream, to)?,
             Op::PurgeConsumed { stream } => {
@@ -97,7 +100,7 @@ impl<'a> SessionRunner<'a> {
                 let contents = live.stream(stream);
                 let has_attributes = live.attributes.keys().any(|(owner, _)| *owner == stream);
                 let exists = contents.last_offset() > 0 && !contents.is_deleted;
-                let step = (exists || live.min_cursor(stream).is_some() || has_attributes)
+                let step = (exists || live.has_own_cursors(stream) || has_attributes)
                     .then_some(Step::Delete { stream });
                 let result = self.with_handle(|handle| handle.delete(stream));
                 self.record_control(run, result, step)?;
@@ -261,6 +264,35 @@ impl<'a> SessionRunner<'a> {
             }
             Step::SkipSeqIds { seq } => log.committed().0 >= *seq,
             Step::SkipOffsets { stream, offset } => purged(*stream) >= *offset,
+        }
+    }
+
+    /// Checks that opening a missing cursor creates it at the purge point.
+    fn create_cursor(&mut self, run: &mut Run<'_>, stream: u64, name: u64) -> CheckResult {
+        let live = &run.history.live;
+        // Opening an existing cursor writes nothing, so it succeeds even on a poisoned log.
+        if live.cursors.contains_key(&(stream, name)) || self.in_doubt() {
+            return Ok(());
+        }
+        let to = if stream == LOG_WIDE { 0 } else { live.stream(stream).purged };
+        let cursor = self.with_handle(|handle| handle.open_cursor(stream, cursor_name(name)));
+        let cursor = self.record_control(run, cursor, Some(Step::Cursor { stream, name, to }))?;
+        check_offset(cursor.map(|cursor| cursor.log_offset.0), to)
+    }
+
+    /// Retires a cursor. That takes a commit for each stream, so a fault can leave it in some of them.
+    fn retire(&mut self, run: &mut Run<'_>, name: u64) -> CheckResult {
+        self.settle_pending(run, true)?;
+        let streams =
+            cursor_streams().filter(|stream| run.history.live.cursors.contains_key(&(*stream, name)));
+        let steps: Vec<_> = streams.map(|stream| Step::DropCursor { stream, name }).collect();
+        let exists = !steps.is_empty();
+        let result = self.with_handle(|handle| handle.retire_cursor(cursor_name(name)));
+        match self.record_control(run, result, steps)? {
+            Some(existed) if existed != exists => {
+                Err(Violation::new("P6", format!("retire_cursor to return {exists}"), existed.to_string()))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -677,6 +709,22 @@ impl<'a> SessionRunner<'a> {
                 let expected = format!("retention to purge stream {stream} up to {before}..={allowed}");
                 return Err(Violation::new("P6", expected, format!("a purge up to {to}")));
             }
+            for name in run.history.live.missing_cursors(stream) {
+                // Only a cursor at the old purge point tells its consumer of the loss. A round that fails may have
+                // created it without purging.
+                let cursor = log.stream(stream_id(stream)).cursor(cursor_name(name)).get();
+                let position = cursor.map(|cursor| cursor.log_offset.0);
+                let was_interrupted = value.is_none() && allowed > before && position.is_some();
+                let expected = (to > before || was_interrupted).then_some(before);
+                if position != expected {
+                    let expected =
+                        format!("retention to leave cursor {name} of stream {stream} at {expected:?}");
+                    return Err(Violation::new("P6", expected, format!("{position:?}")));
+                }
+                if position.is_some() {
+                    run.history.commit(Step::Cursor { stream, name, to: before });
+                }
+            }
             if to > before {
                 purged += to - before;
                 run.history.commit(Step::Purge { stream, to });
@@ -739,9 +787,9 @@ impl<'a> SessionRunner<'a> {
         let stream = if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
         let live = &run.history.live;
         let last_offset = live.stream(source).last_offset();
-        let cursor = live.min_cursor(source);
+        let has_cursors = live.has_own_cursors(source);
         let exists =
-            source == stream || live.stream(stream).last_offset() > 0 || live.min_cursor(stream).is_some();
+            source == stream || live.stream(stream).last_offset() > 0 || live.has_own_cursors(stream);
         let from = 1 + u64::from(from) * last_offset / 255;
         let fork = |this: &Self, from| {
             let source = stream_id(source);
@@ -757,7 +805,7 @@ impl<'a> SessionRunner<'a> {
         }
         self.expect_rejected(run, fork(self, last_offset + 2), "forking past the end of a stream")?;
         let result = fork(self, from);
-        let step = (last_offset > 0 || cursor.is_some()).then_some(Step::Fork { source, stream, from });
+        let step = (last_offset > 0 || has_cursors).then_some(Step::Fork { source, stream, from });
         self.record_control(run, result, step).map(drop)
     }
 

@@ -9,8 +9,16 @@ use crate::program::STREAMS;
 use crate::retention::PerStream;
 use crate::violation::Violation;
 
+/// The stream that holds the log-wide cursors. It has no contents.
+pub(crate) const LOG_WIDE: u64 = u64::MAX;
+
+/// Returns the streams that can have cursors, in the order in which a cursor is retired from them.
+pub(crate) fn cursor_streams() -> impl Iterator<Item = u64> {
+    std::iter::once(LOG_WIDE).chain(0..STREAMS)
+}
+
 pub(crate) fn stream_id(stream: u64) -> StreamId {
-    StreamId::from_u128(u128::from(stream) + 1)
+    if stream == LOG_WIDE { StreamId::ALL } else { StreamId::from_u128(u128::from(stream) + 1) }
 }
 
 pub(crate) fn producer_id(producer: u64) -> ProducerId {
@@ -76,7 +84,7 @@ pub(crate) struct ProducerState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) streams: Vec<Stream>,
-    /// The log offset of each cursor, keyed by stream and name.
+    /// The log offset of each cursor, keyed by stream and name. Those of [`LOG_WIDE`] are always at 0.
     pub(crate) cursors: BTreeMap<(u64, u64), u64>,
     /// The value of each attribute, keyed by stream and key. Keys are named like cursors.
     pub(crate) attributes: BTreeMap<(u64, u64), Vec<u8>>,
@@ -99,6 +107,7 @@ pub(crate) enum Step {
     /// Purges a stream up to and including `to`.
     Purge { stream: u64, to: u64 },
     /// Part of a retention round, which purges each stream by an unknown amount, at most up to its offset.
+    /// Before it purges a stream, it creates the log-wide cursors that the stream lacks.
     PartialRetention { upto: PerStream },
     /// Purges a whole stream and removes its cursors and attributes.
     Delete { stream: u64 },
@@ -128,14 +137,31 @@ impl State {
         &self.streams[stream as usize]
     }
 
+    /// Returns the name and position of each of the stream's own cursors.
+    fn own_cursors(&self, stream: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.cursors.range((stream, 0)..=(stream, u64::MAX)).map(|((_, name), position)| (*name, *position))
+    }
+
+    pub(crate) fn has_own_cursors(&self, stream: u64) -> bool {
+        self.own_cursors(stream).next().is_some()
+    }
+
+    /// Returns the names of the log-wide cursors that the stream lacks.
+    pub(crate) fn missing_cursors(&self, stream: u64) -> Vec<u64> {
+        let names = self.own_cursors(LOG_WIDE).map(|(name, _)| name);
+        names.filter(|name| !self.cursors.contains_key(&(stream, *name))).collect()
+    }
+
+    /// Returns the position of the slowest cursor. A log-wide one that the stream lacks is at its purge point.
     pub(crate) fn min_cursor(&self, stream: u64) -> Option<u64> {
-        self.cursors.iter().filter(|((owner, _), _)| *owner == stream).map(|(_, position)| *position).min()
+        let missing = self.missing_cursors(stream).into_iter().map(|_| self.stream(stream).purged);
+        self.own_cursors(stream).map(|(_, position)| position).chain(missing).min()
     }
 
     /// Checks that no stream is purged past a cursor, which only retention may do.
     pub(crate) fn check_purges(&self) -> Result<(), Violation> {
-        let overtaken =
-            self.cursors.iter().find(|((stream, _), position)| self.stream(*stream).purged > **position);
+        let mut cursors = self.cursors.iter().filter(|((stream, _), _)| *stream != LOG_WIDE);
+        let overtaken = cursors.find(|((stream, _), position)| self.stream(*stream).purged > **position);
         let Some(((stream, name), position)) = overtaken else { return Ok(()) };
         let actual = format!("cursor {name} at {position}, purged up to {}", self.stream(*stream).purged);
         Err(Violation::new("P6", format!("no purge of stream {stream} beyond a cursor"), actual))
@@ -192,12 +218,7 @@ impl State {
             }
             Step::Fork { source, stream, from } => {
                 let parent = self.stream(*source).clone();
-                let cursors: Vec<_> = self
-                    .cursors
-                    .iter()
-                    .filter(|((owner, _), _)| owner == source)
-                    .map(|((_, name), position)| (*name, *position))
-                    .collect();
+                let cursors: Vec<_> = self.own_cursors(*source).collect();
                 let purged = parent.purged.max(from - 1);
                 for (name, position) in cursors {
                     let position = if position < parent.purged { position } else { position.max(purged) };
@@ -224,7 +245,18 @@ impl State {
         self.apply(step);
         if let Step::PartialRetention { upto } = step {
             for (stream, upto) in (0..STREAMS).zip(upto) {
-                self.apply(&Step::Purge { stream, to: observed.stream(stream).purged.min(*upto) });
+                let before = self.stream(stream).purged;
+                if *upto <= before {
+                    continue;
+                }
+                let to = observed.stream(stream).purged.min(*upto);
+                for name in self.missing_cursors(stream) {
+                    // The cursor may survive without the purge, but the purge never without the cursor.
+                    if to > before || observed.cursors.contains_key(&(stream, name)) {
+                        self.apply(&Step::Cursor { stream, name, to: before });
+                    }
+                }
+                self.apply(&Step::Purge { stream, to });
             }
         }
     }
