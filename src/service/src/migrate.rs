@@ -287,7 +287,7 @@ impl Source {
                 return Err(collection.error(&format!(
                     "records that cursor {name:?} has not consumed were purged, and migrating would hide \
                      that from its consumer; to accept the loss, use `stratalog cursors` to advance it to \
-                     SeqId {} or drop it",
+                     SeqId {} or drop it (with `--retire` if it is log-wide and its consumer is gone for good)",
                     purged.seq_id
                 )));
             }

@@ -51,6 +51,23 @@ tests:
         eval_time: 4m
         exp_samples:
           - {labels: '{alertname="StratalogSysDbUnavailable"}', value: 1}
+  # The consumer of a log-wide cursor is gone while new collections fill up, until the cursor is retired.
+  - interval: 1m
+    input_series:
+      - {series: 'stratalog_cursor_lag_records{name="indexer"}', values: 0+12000x9 120000+0x20 stale}
+    alert_rule_test:
+      - alertname: StratalogConsumerBehind
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {name: indexer, severity: warning}
+            exp_annotations:
+              summary: Cursor indexer is more than 100,000 records behind.
+              description: >-
+                Check its consumer. If that is gone for good, remove the cursor with `stratalog cursors --drop`, or with
+                `--retire` if it is log-wide.
+      - alertname: StratalogConsumerBehind
+        eval_time: 32m
+        exp_alerts: []
   # Every other problem.
   - interval: 1m
     input_series:

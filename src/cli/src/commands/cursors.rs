@@ -11,7 +11,7 @@ use crate::collection::Names;
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity, table};
 use crate::log_directory;
-use crate::output::Output;
+use crate::output::{self, Output};
 use crate::target::ReportArgs;
 use crate::{collection, parse};
 
@@ -39,7 +39,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
     #[arg(requires_all = ["to", "collection"])]
     rollback: Option<String>,
-    /// Drop a cursor so that it no longer blocks purges
+    /// Drop a collection's cursor; a log-wide one needs --retire
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     #[arg(requires = "collection", conflicts_with = "move")]
     drop: Option<String>,
@@ -184,8 +184,19 @@ fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -
     let log = args.log.target().open_writable()?;
     collection::check_spelling(&log, stream)?;
     collection::check_not_chromas(&log, stream, name)?;
+    let is_log_wide =
+        stream.id() != StreamId::ALL && log.collection(StreamId::ALL).cursor(name).get()?.is_some();
     let existed = log.collection(stream).cursor(name).remove()?;
     log.close()?;
+    if is_log_wide {
+        let message =
+            format!("cursor {name:?} is log-wide, so it still holds back the purges of collection {stream}");
+        let advice = "if its consumer is gone for good, use `cursors --retire`";
+        if !existed {
+            return Err(CliError::failed(message).help(advice));
+        }
+        output::note(format_args!("{message}; {advice}"));
+    }
     if !existed {
         let message = format!("stream {stream} has no cursor {name:?}");
         return Err(CliError::failed(message).suggest("cursors", "lists the cursors of the log"));

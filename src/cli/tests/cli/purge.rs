@@ -334,6 +334,29 @@ fn records_that_chroma_has_compacted_are_not_consumed() {
 }
 
 #[test]
+fn advice_about_a_log_wide_cursor_is_to_retire_it() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let log = log_from_one(&dir);
+    drop(log.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap());
+    append_lines(&log, "x", &numbered(0..3));
+    drop(log);
+    let cursors = |arguments: &str| run(&format!("cursors --dir {dir} --collection x {arguments}"));
+
+    cursors("--drop indexer").fails_with(1, "--retire");
+    for advice in ["--retire", "retire_cursor"] {
+        run(&format!("purge --dir {dir} --collection x --to 4")).fails_with(1, advice);
+    }
+    // Dropping the collection's own cursor succeeds, but the log-wide one takes its place.
+    for (name, is_log_wide) in [("indexer", true), ("audit", false)] {
+        cursors(&format!("--advance {name} --to 4")).success();
+        let output = cursors(&format!("--drop {name}"));
+        assert_eq!(output.stderr.contains("--retire"), is_log_wide, "{}", output.stderr);
+        output.success();
+    }
+}
+
+#[test]
 fn log_wide_cursor_is_shown_until_it_is_retired() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");

@@ -160,7 +160,10 @@ class StreamCursor:
         return Cursor(*self._store.rollback_cursor(self._stream, self.name, to))
 
     def remove(self) -> bool:
-        """Remove the cursor so that it no longer blocks purging, and return whether it existed."""
+        """Remove the cursor so that it no longer blocks purging, and return whether it existed.
+
+        A log-wide cursor of the same name still blocks it, until that is removed with ``retire_cursor``.
+        """
         return self._store.drop_cursor(self._stream, self.name)
 
     def backlog(self) -> int:

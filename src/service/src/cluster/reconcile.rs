@@ -237,7 +237,7 @@ impl Reconciler {
                 let message = format!(
                     "collection {id} ends before Chroma's position {position}, probably because of a restore. Pushes \
                      are refused because Chroma would never read them. Let the consumer of cursor {:?} catch up, or \
-                     drop that cursor",
+                     drop that cursor with `stratalog cursors --drop`, or with `--retire` if it is log-wide",
                     cursor.name
                 );
                 return Err(self.refuse(view, Refusal::Recheck(&message), &message));

@@ -84,6 +84,9 @@ impl CollectionCursor {
     }
 
     /// Removes the cursor and returns whether it existed.
+    ///
+    /// A [log-wide cursor](crate::StreamId::ALL) of the same name still blocks the collection's purges, until it is
+    /// removed with [`retire_cursor`](crate::ingest::Ingest::retire_cursor).
     pub fn remove(&self) -> Result<bool> {
         self.lease.lock().take();
         Ok(self.claim()?.remove()?)

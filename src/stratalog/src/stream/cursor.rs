@@ -148,6 +148,9 @@ impl StreamCursor {
 
     /// Removes the cursor, so that it no longer blocks purges. Returns whether it existed.
     ///
+    /// A [log-wide cursor](crate::StreamId::ALL) of the same name still blocks them, until it is removed with
+    /// `Ingest::retire_cursor`.
+    ///
     /// # Errors
     ///
     /// Returns the same errors as [`Stream::append`].
