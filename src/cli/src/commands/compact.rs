@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// Skip segments whose fraction of dead bytes is below this ratio (0 to 1)
     #[arg(long, value_name = "RATIO", default_value_t = 0.0, allow_negative_numbers = true)]
     min_garbage_ratio: f64,
-    /// Also remove the files quarantined by recovery
+    /// Also remove the .aside files that recovery has quarantined, which may contain purged records
     #[arg(long)]
     remove_quarantined: bool,
 }

@@ -19,8 +19,8 @@ use crate::{collection, parse};
 ///
 /// A cursor records the last SeqId that a consumer has applied. `purge --consumed` removes the records that
 /// all consumers of a collection have applied. Listing is read-only and can run alongside a writer. On a
-/// directory, moving or dropping a cursor takes the write lock. A consumer whose cursor is rolled back or
-/// dropped stops with an error, and resumes from the new position when it is restarted.
+/// directory, moving or dropping a cursor takes the write lock. A consumer of a single collection stops with an
+/// error if its cursor is rolled back or dropped, and resumes from the new position when it is restarted.
 ///
 /// A log-wide cursor belongs to a consumer of all collections, and holds back purges in each of them until it is
 /// retired.
@@ -39,11 +39,11 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
     #[arg(requires_all = ["to", "collection"])]
     rollback: Option<String>,
-    /// Drop a collection's cursor; a log-wide one needs --retire
+    /// Drop a collection's cursor; a log-wide cursor needs --retire
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     #[arg(requires = "collection", conflicts_with = "move")]
     drop: Option<String>,
-    /// Drop a cursor from the log and from every collection
+    /// Drop a log-wide cursor, and the cursor of that name in every collection
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     #[arg(conflicts_with_all = ["collection", "move", "drop"])]
     retire: Option<String>,
@@ -91,8 +91,8 @@ impl fmt::Display for LogWideCursor {
         let collections = quantity(self.lagging_collections, "collection");
         write!(
             f,
-            "cursor {name} holds back purges in every collection, now of {records} in {collections}; if its \
-             consumer is gone for good, use `cursors --retire`"
+            "cursor {name} holds back purges in every collection, and has yet to consume {records} in \
+             {collections}; if its consumer is gone for good, use `cursors --retire`"
         )
     }
 }

@@ -18,8 +18,8 @@ use crate::{collection, parse};
 
 /// Remove old records and free empty segments.
 ///
-/// Without --collection, applies to all collections. A purge never passes a cursor, and only the service
-/// purges the collections of a Chroma cluster.
+/// Without --collection, applies to all collections. A purge never passes a cursor, and leaves the collections
+/// of a Chroma cluster to the service's own retention.
 /// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
 /// After a large purge, `compact` reclaims the rest of the space.
 ///

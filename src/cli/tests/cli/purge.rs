@@ -367,7 +367,9 @@ fn log_wide_cursor_is_shown_until_it_is_retired() {
     for command in ["stat", "cursors"] {
         let text = run(&format!("{command} --dir {dir}")).text();
         assert!(
-            text.contains("indexer holds back purges in every collection, now of 3 records in 1 "),
+            text.contains(
+                "indexer holds back purges in every collection, and has yet to consume 3 records in 1 "
+            ),
             "{text}"
         );
         let json = run(&format!("{command} --dir {dir} --json")).json();

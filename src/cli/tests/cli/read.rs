@@ -92,7 +92,8 @@ fn undecodable_payload_requires_raw() {
     let dir = tmp.arg("log");
     let stderr = run(&format!("cat --dir {dir}")).failure(1);
     assert!(
-        stderr.contains(&format!("SeqId {}: operation record:", log.committed())) && stderr.contains("--raw"),
+        stderr.contains(&format!("SeqId {}: the payload is not a valid operation record", log.committed()))
+            && stderr.contains("--raw"),
         "{stderr}"
     );
     let raw = run(&format!("cat --dir {dir} --raw")).json();

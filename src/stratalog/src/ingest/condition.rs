@@ -87,7 +87,7 @@ fn scan(
             let view = RecordView::decode(record.payload).map_err(|error| {
                 LogError::Invalid(format!(
                     "cannot evaluate the condition: log offset {log_offset} (SeqId {seq_id}) of collection \
-                     {stream} is not an operation record: {error}"
+                     {stream} cannot be decoded: {error}"
                 ))
             })?;
             if ids.contains(view.id()) {

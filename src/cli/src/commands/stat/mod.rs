@@ -20,7 +20,7 @@ use crate::reader::{RecordReader, Start};
 use crate::target::ReportArgs;
 use directory::DirectoryReport;
 
-/// Show a log's streams, segments, disk usage and checkpoint.
+/// Show a log's collections, segments, disk usage and checkpoint.
 ///
 /// A batch counts as live until all its records are purged. This command is read-only and can run alongside
 /// a writer. Details of files are shown only for a directory.
@@ -28,7 +28,8 @@ use directory::DirectoryReport;
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// List each stream, with the size of its live records. In a repaired or restored log, this reads them all
+    /// List each collection, with the size of its unpurged records. In a repaired or restored log, this reads
+    /// every record
     #[arg(long)]
     streams: bool,
     /// List each segment, with its live and dead bytes and the collection that pins it

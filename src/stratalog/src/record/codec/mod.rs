@@ -136,7 +136,10 @@ pub enum DecodeError {
         supported: u8,
     },
     /// The payload does not conform to the format.
-    #[error("operation record: at byte {position} expected {expected}, found {found}")]
+    #[error(
+        "the payload is not a valid operation record, and may have been appended as plain bytes (decoding failed \
+         at byte {position}: expected {expected}, found {found})"
+    )]
     Malformed {
         /// The byte offset of the error within the payload.
         position: usize,
