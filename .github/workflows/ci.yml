@@ -19,12 +19,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
+        # Only `services` runs the library's tests. `extended` and `portable` repeat them, and so run weekly.
         stages:
-          - engine
+          - model schedules fuzz
           - services
           - cross compare miri
-          - extended failover
-          - portable
+          - failover
           - browser chroma
           - release
           - parquet package
@@ -32,6 +32,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.stages }}
       - if: matrix.stages == 'services'
         uses: taiki-e/install-action@cargo-deny
       - run: .ci/run ${{ matrix.stages }}
@@ -43,8 +46,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
+      - uses: Swatinem/rust-cache@v2
       # Mounting file systems requires root.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run disks
+      # The cache is saved without root.
+      - run: sudo chown -R "$USER" target ~/.cargo
 
   # These two platforms are not supported yet, so they block neither a merge nor a release.
   macos:
@@ -55,6 +61,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
+      - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
       - run: cargo test --locked --config .ci/full.toml --no-fail-fast -p stratalog -p stratalog-integration
       # A release builds these too.
@@ -70,6 +77,7 @@ jobs:
       - run: git config --global core.symlinks true && git config --global core.autocrlf false
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
+      - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
       - run: cargo test --locked --config .ci/full.toml --no-fail-fast -p stratalog -p stratalog-integration
 
