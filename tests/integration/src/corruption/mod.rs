@@ -24,6 +24,7 @@ mod forged;
 mod fuzz_findings;
 mod histories;
 mod hostile_input;
+mod loss_markers;
 mod lost_frames;
 mod lost_tail;
 mod open;

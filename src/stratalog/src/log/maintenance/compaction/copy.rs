@@ -177,7 +177,9 @@ impl Copier<'_, '_> {
             }
             let first_seq = frame.header.first_seq;
             if header.compacted && first_seq >= segment.end_seq() {
-                // An interrupted merge left this file overlapping the next segment.
+                // The segment ends here, although the file goes on after an interrupted merge. A loss marker has
+                // the SeqId that follows the lost ones, so it can still describe the end of this segment.
+                self.writer.record_loss(frame.header.lost_from(), segment.end_seq(), self.last_micros)?;
                 break;
             }
             if std::mem::take(&mut follows_dead_frames) {
