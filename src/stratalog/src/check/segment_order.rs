@@ -48,9 +48,12 @@ impl Slot {
 
     /// Returns whether this is a compacted segment that contains `seq` after its base.
     pub(super) fn spans(&self, seq: u64) -> bool {
-        matches!(&self.content, SlotContent::Segment(header)
-            if header.compacted && (header.base + 1..header.end).contains(&seq))
+        matches!(&self.content, SlotContent::Segment(header) if spans(header, seq))
     }
+}
+
+fn spans(header: &SegmentHeader, seq: u64) -> bool {
+    header.compacted && (header.base + 1..header.end).contains(&seq)
 }
 
 #[derive(Debug)]
@@ -85,6 +88,45 @@ struct SegmentFile {
     base: u64,
     header: Result<SegmentHeader>,
     reconstructed: Option<SegmentHeader>,
+}
+
+impl SegmentFile {
+    /// Returns the stored header if it is that of an earlier segment of the log.
+    ///
+    /// Either the file has been renamed, or it has been recycled and the device has lost the write of its new header.
+    fn earlier_header(&self, log_id: LogId) -> Option<SegmentHeader> {
+        self.header.as_ref().ok().copied().filter(|header| header.log_id == log_id && header.base < self.base)
+    }
+
+    /// Marks the header as corrupt, because it remains from the file's previous use.
+    fn reject_earlier_header(&mut self) {
+        let expected = format!("base SeqId {} to match the file name", self.base);
+        let found = "the header of a freed segment; has the device lost a write?";
+        self.header = Err(Error::corrupt(names::segment(self.base), 32, expected, found));
+    }
+
+    /// Tries to reconstruct the header if the stored one is corrupt or does not belong to the file's frames.
+    fn reconstruct_header(&mut self, storage: &dyn Storage, log_id: LogId) -> Result<()> {
+        let earlier = self.earlier_header(log_id);
+        if earlier.is_none() && !matches!(self.header, Err(Error::Corrupt(_))) {
+            return Ok(());
+        }
+        let name = names::segment(self.base);
+        let Some(file) = file_ops::find(storage, &name)? else { return Ok(()) };
+        let reconstructed =
+            match header_recovery::reconstruct(storage, file.as_ref(), &name, log_id, self.base) {
+                // After an I/O error, treat the header as unrecoverable.
+                Err(Error::Io { .. }) => None,
+                result => result?,
+            };
+        // The frames of a file that has only been renamed have the salt of its header.
+        self.reconstructed =
+            reconstructed.filter(|header| earlier.is_none_or(|earlier| earlier.salt != header.salt));
+        if earlier.is_some() && self.reconstructed.is_some() {
+            self.reject_earlier_header();
+        }
+        Ok(())
+    }
 }
 
 impl SegmentOrder {
@@ -122,16 +164,7 @@ impl SegmentOrder {
         order.log_id = majority_log_id(files.iter(), newest(None));
         let checkpoint = newest(Some(order.log_id));
         for segment in &mut files {
-            let name = names::segment(segment.base);
-            if let Err(Error::Corrupt(_)) = &segment.header
-                && let Some(file) = file_ops::find(storage, &name)?
-            {
-                let reconstructed =
-                    header_recovery::reconstruct(storage, file.as_ref(), &name, order.log_id, segment.base);
-                // After an I/O error, treat the header as unrecoverable.
-                segment.reconstructed =
-                    if matches!(reconstructed, Err(Error::Io { .. })) { None } else { reconstructed? };
-            }
+            segment.reconstruct_header(storage, order.log_id)?;
         }
         let usable_header = |segment: &SegmentFile| {
             let stored = segment.header.as_ref().ok().filter(|header| header.log_id == order.log_id);
@@ -142,6 +175,15 @@ impl SegmentOrder {
         readable.sort_by_cached_key(|(name, header)| (header.base, *name != names::segment(header.base)));
         readable.dedup_by_key(|(_, header)| header.base);
         order.freed = find_freed_ranges(storage, &readable, checkpoint)?;
+        for segment in &mut files {
+            // Even if none of its new frames can be read, a recycled file must not bring back a freed segment.
+            if segment
+                .earlier_header(order.log_id)
+                .is_some_and(|header| order.is_obsolete(header.base, &readable))
+            {
+                segment.reject_earlier_header();
+            }
+        }
         files.into_iter().for_each(|segment| order.classify(segment));
         // A misnamed segment gets a slot only if no other file has its correct name.
         for slot in std::mem::take(&mut order.misnamed) {
@@ -187,6 +229,11 @@ impl SegmentOrder {
             self.findings.push(finding.remedy("opening the log for writing removes it"));
         }
         compacted
+    }
+
+    /// Returns whether the segment at `base` has been freed, or its range has become part of one of `segments`.
+    fn is_obsolete(&self, base: u64, segments: &[(String, SegmentHeader)]) -> bool {
+        self.freed.is_freed(base) || segments.iter().any(|(_, header)| spans(header, base))
     }
 
     fn contains(&self, base: u64) -> bool {

@@ -26,6 +26,7 @@ mod histories;
 mod hostile_input;
 mod loss_markers;
 mod lost_frames;
+mod lost_header;
 mod lost_tail;
 mod open;
 mod power_cut;
