@@ -55,9 +55,9 @@ impl FileSystem {
     }
 
     /// Returns `true` if the files may belong to another file system, to which locks are not passed on. NFS, FUSE and
-    /// overlayfs are examples. Only Linux reports the type.
+    /// overlayfs are examples. Only Linux reports the type, so elsewhere any file system may be one of them.
     pub(super) fn may_be_stacked(self) -> bool {
-        !self.overwrites_in_place() && !matches!(self.0, Some(BTRFS | ZFS) | None)
+        !self.overwrites_in_place() && !matches!(self.0, Some(BTRFS | ZFS))
     }
 
     /// Returns `true` if a write to a preallocated block never needs more space. Otherwise a write through a
@@ -113,6 +113,16 @@ impl fmt::Display for FileSystem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_known_local_file_systems_are_trusted_with_locks() {
+        for kind in [EXT4, XFS, BTRFS, ZFS] {
+            assert!(!FileSystem(Some(kind)).may_be_stacked(), "{kind:#x}");
+        }
+        for kind in [Some(OVERLAY), Some(7), None] {
+            assert!(FileSystem(kind).may_be_stacked(), "{kind:?}");
+        }
+    }
 
     #[test]
     fn explains_only_unsupported_feature_errors() {
