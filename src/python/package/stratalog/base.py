@@ -90,8 +90,8 @@ class Options(CommonOptions, total=False):
     max_producers: int
     """The maximum number of idempotent producers. Defaults to 1,048,576."""
     recycle: bool
-    """Whether a busy, durable log may overwrite the files of freed segments, which is faster but erases their
-    records later. Defaults to ``True``."""
+    """Whether a durable log may overwrite the files of freed segments, which is faster. Turn it off if other
+    programs or machines read the files of the open log. Defaults to ``True``."""
     retention_up_to_cursors: Retention
     """Limits for the records that every cursor has consumed."""
     retention_past_cursors: Retention

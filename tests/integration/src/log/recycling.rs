@@ -235,6 +235,48 @@ fn emptied_log_keeps_one_file_until_it_is_closed() {
     assert!(storage.list().unwrap().iter().all(|entry| !entry.name.ends_with(".free")));
 }
 
+/// Lets `seconds` pass, and runs maintenance.
+fn pass_time(log: &Log, storage: &SimulatedStorage, seconds: i64) {
+    storage.set_clock(storage.unix_micros() + seconds * 1_000_000);
+    log.run_maintenance().unwrap();
+}
+
+#[test]
+fn idle_or_slow_log_gives_its_pool_back() {
+    for (segment_bytes, is_idle) in [(64 << 10, true), (64 << 10, false), (512 << 10, true)] {
+        let storage = SimulatedStorage::new(1);
+        let log = open(&options().segment_bytes(segment_bytes).compact_in_background(None), &storage);
+        let records = 3 * segment_bytes / RECORD_BYTES as u64;
+        let first = append_range(&log, 1..records).unwrap();
+        let second = append_range(&log, records..2 * records).unwrap();
+        // The second purge finds a log that has given its space back already.
+        for up_to in [first, second] {
+            log.stream(stream(1)).purge(up_to).unwrap();
+            assert!(pool_size(&log) > 0);
+            for _ in 0..3 {
+                if !is_idle {
+                    log.stream("slow").append(["a"]).unwrap();
+                }
+                pass_time(&log, &storage, 3);
+            }
+            assert_eq!(pool_size(&log), 0, "segments of {segment_bytes} bytes");
+        }
+        assert_clean(&storage);
+    }
+}
+
+#[test]
+fn rare_maintenance_does_not_make_a_slow_log_look_busy() {
+    for (seconds, keeps_pool) in [(3, true), (3_600, false)] {
+        let storage = SimulatedStorage::new(1);
+        let log = open(&options(), &storage);
+        let up_to = append_range(&log, 1..200).unwrap();
+        log.stream(stream(1)).purge(SeqId(up_to.0 - 100)).unwrap();
+        pass_time(&log, &storage, seconds);
+        assert_eq!(pool_size(&log) > 0, keeps_pool);
+    }
+}
+
 #[test]
 fn queue_behind_a_prompt_consumer_overwrites_its_files() {
     let storage = SimulatedStorage::new(1);
