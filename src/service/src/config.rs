@@ -46,7 +46,8 @@ pub struct Config {
     /// The approximate number of bytes between the checkpoints of a log directory. Buffered writes wait for
     /// the disk once twice this amount is unsynced. Defaults to 32 MiB.
     pub checkpoint_bytes: u64,
-    /// Lets a busy, durable log reuse the files of purged segments, which makes syncs faster. It is enabled by default.
+    /// Lets a durable log directory reuse the files of purged segments, which makes syncs faster. It is enabled by
+    /// default. A PostgreSQL log has no such files, so it satisfies either value.
     pub recycle: bool,
     /// Determines how the files of a log directory are accessed. Defaults to `positioned`.
     pub read_mode: ReadMode,

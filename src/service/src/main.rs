@@ -135,8 +135,6 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
         "directory must not be empty"
     } else if may_contain_password(&config.directory.to_string_lossy()) {
         "directory looks like a connection string; use --backend for PostgreSQL"
-    } else if config.backend.is_some() && !config.recycle {
-        "recycle requires a log directory"
     } else if config.backend.is_some() && config.durability != config::Durability::Sync {
         "durability requires a log directory"
     } else if config.backend.is_some() && config.read_mode != config::ReadMode::Positioned {

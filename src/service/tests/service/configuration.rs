@@ -80,6 +80,16 @@ fn variables_are_parsed_as_the_type_of_their_key() {
     }
 }
 
+/// `--print-config` has written both values, and neither asks for anything that PostgreSQL lacks.
+#[test]
+fn postgres_accepts_either_value_of_recycle() {
+    for recycle in [false, true] {
+        let file = temp_file(&format!("recycle = {recycle}\nbackend = \"postgres://db/log\""));
+        let output = stratalogd(&["--print-config", "--config", file.path().to_str().unwrap()], &[]);
+        assert!(output.status.success(), "{output:?}");
+    }
+}
+
 #[test]
 fn invalid_settings_are_explained() {
     let cases = [
@@ -88,7 +98,6 @@ fn invalid_settings_are_explained() {
         ("listen = \"here\"", "listen"),
         ("status_listen = \"127.0.0.1\"", "expected an IP address and a port"),
         ("directory = \"\"", "directory must not be empty"),
-        ("recycle = false\nbackend = \"postgres://db/log\"", "recycle requires"),
         ("read_mode = \"mapped\"\nbackend = \"postgres://db/log\"", "read_mode requires"),
         ("durability = \"buffered\"\nbackend = \"postgres://db/log\"", "durability requires"),
         ("checkpoint_bytes = 1", "expected 65536 to"),
