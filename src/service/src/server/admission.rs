@@ -120,7 +120,7 @@ impl Admission {
             check_instance(request, &self.state.instance)?;
         }
         let guard = peer.track_call();
-        let overhead = if method.role.is_some() || self.peers.is_established(peer) {
+        let overhead = if method.role.is_some() || peer.is_established() {
             self.state.budget.admit(method.quota, CALL_BYTES)?
         } else if peer.calls() > MAX_ANONYMOUS_CALLS {
             return Err(overloaded("this connection has too many health checks in progress"));

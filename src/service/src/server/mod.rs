@@ -5,6 +5,7 @@ mod background;
 mod connection;
 mod listener;
 pub(crate) mod methods;
+mod pacing;
 mod peers;
 pub(crate) mod producers;
 mod readiness;

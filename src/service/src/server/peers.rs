@@ -37,6 +37,8 @@ pub(super) struct Peers {
     capacity: Capacity,
     table: Mutex<Table>,
     anonymous_removed: Notify,
+    /// Orders the connections that are [waiting to read](super::pacing).
+    pub(super) read_turn: tokio::sync::Mutex<()>,
     warnings: Throttle,
 }
 
@@ -50,8 +52,9 @@ impl Peers {
     pub(super) fn new(state: Arc<State>, capacity: Capacity) -> Arc<Self> {
         let table = Default::default();
         let anonymous_removed = Default::default();
+        let read_turn = Default::default();
         let warnings = Default::default();
-        Arc::new(Peers { state, capacity, table, anonymous_removed, warnings })
+        Arc::new(Peers { state, capacity, table, anonymous_removed, read_turn, warnings })
     }
 
     /// Adds an anonymous connection, after closing another one if the limit is reached.
@@ -67,6 +70,7 @@ impl Peers {
             id: next_id(),
             address,
             uploads: self.state.budget.connection_uploads(),
+            established: CancellationToken::new(),
             closed: CancellationToken::new(),
             activity: activity.into(),
         });
@@ -90,10 +94,6 @@ impl Peers {
         Some(Arc::clone(oldest))
     }
 
-    pub(super) fn is_established(&self, peer: &Peer) -> bool {
-        self.table.lock().established.contains_key(&peer.id)
-    }
-
     /// Marks a connection as established. At the limit, it replaces the one that has been idle the longest.
     pub(super) fn establish(&self, peer: &Arc<Peer>) -> Result<(), Status> {
         let mut table = self.table.lock();
@@ -112,6 +112,7 @@ impl Peers {
         }
         table.anonymous.remove(&peer.id);
         table.established.insert(peer.id, Arc::clone(peer));
+        peer.established.cancel();
         self.anonymous_removed.notify_one();
         Ok(())
     }
@@ -176,6 +177,7 @@ pub(super) struct Peer {
     pub(super) address: SocketAddr,
     /// Limits the messages that the client is sending, or for which it has a place in the queue.
     pub(super) uploads: Pool,
+    established: CancellationToken,
     closed: CancellationToken,
     activity: Mutex<Activity>,
 }
@@ -199,6 +201,15 @@ struct Unsent {
 }
 
 impl Peer {
+    pub(super) fn is_established(&self) -> bool {
+        self.established.is_cancelled()
+    }
+
+    /// Completes when the connection has made an authorized request.
+    pub(super) fn established(&self) -> WaitForCancellationFutureOwned {
+        self.established.clone().cancelled_owned()
+    }
+
     /// Completes when the service decides to close the connection.
     pub(super) fn closed(&self) -> WaitForCancellationFutureOwned {
         self.closed.clone().cancelled_owned()

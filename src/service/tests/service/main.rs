@@ -20,6 +20,8 @@ mod encoding;
 mod fencing;
 mod floods;
 mod full_volume;
+#[cfg(target_os = "linux")] // The peak memory is read from /proc.
+mod header_floods;
 mod hostile_input;
 mod ingest_service;
 mod legacy_clients;
