@@ -9,6 +9,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, product
 from shutil import copy2, copyfile, copytree, rmtree
+from unittest.mock import patch
 
 import chromadb
 import numpy as np
@@ -17,7 +18,7 @@ from stratalog.chroma.store import files, filler, survivors, tasks
 from stratalog.chroma.store.cache import Read
 from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.replica import Replica
-from stratalog.errors import RepairError, RetryError
+from stratalog.errors import ClosedError, RepairError, RetryError
 
 from ..conftest import wait_until
 from .conftest import TIMEOUT, connect, persistent, size, state_of, store_of
@@ -297,6 +298,59 @@ def test_work_continues_during_a_fill(is_damaged, data, paused):
         else:
             client.repair("main")
         assert len(history) > 110 and contents(client)["main"] == predict({}, history)["main"]
+
+
+@pytest.mark.parametrize("event", ["repair", "too many indexes", "close"])
+@pytest.mark.parametrize("method", ["_query", "get_collection"])
+def test_chroma_stops_only_after_its_reads(method, event, data, monkeypatch):
+    def slow_read(*arguments, **keywords):
+        is_reading.set()
+        assert may_finish.wait(TIMEOUT)
+        order.append("read")
+        return read(*arguments, **keywords)
+
+    def recorded_stop():
+        order.append("stop")
+        may_finish.set()
+        stop()
+
+    def recorded_wait(*arguments):
+        may_finish.set()
+        return threading.Condition.wait(engine._read_ended, *arguments)
+
+    def restart():
+        with patch.object(engine, "is_full", return_value=True), store_of(client).cache.locked():
+            pass
+
+    is_reading, may_finish, order = threading.Event(), threading.Event(), []
+    with connect(data) as client, ThreadPoolExecutor(1) as pool:
+        main = client.create_collection("main")
+        main.add("a", [1, 2])
+        assert main.count() == 1
+        engine = store_of(client).engine
+        read, stop = getattr(engine.server, method), engine.server.stop
+        monkeypatch.setattr(engine.server, method, slow_read)
+        monkeypatch.setattr(engine.server, "stop", recorded_stop)
+        monkeypatch.setattr(engine._read_ended, "wait", recorded_wait)
+        if method == "_query":
+            result = pool.submit(lambda: main.query([1, 2])["ids"] == [["a"]])
+        else:
+            result = pool.submit(lambda: client.get_collection("main").id == main.id)
+        assert is_reading.wait(TIMEOUT)
+
+        {"repair": client.repair, "too many indexes": restart, "close": client.close}[event]()
+        assert order == ["read", "stop"]
+        assert (event == "close" and isinstance(result.exception(), ClosedError)) or result.result()
+
+
+def test_stop_does_not_wait_for_a_read_that_it_has_interrupted(data):
+    """A signal handler can close the client on a thread that is in the middle of a read."""
+    with connect(data) as client:
+        engine = store_of(client).engine
+        with store_of(client).cache.locked(), engine.reading() as is_running:
+            assert is_running
+            engine.stop()
+            assert not engine.is_running()
 
 
 @pytest.mark.parametrize("event", ["delete", "reconfigure", "close"])

@@ -10,8 +10,9 @@ import re
 import resource
 import sqlite3
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import ContextDecorator, closing, suppress
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ContextDecorator, closing, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, cast
@@ -154,6 +155,9 @@ class Engine:
         self._system: System | None = None
         self._counted: set[str] = set()
         self._verified: set[str] = set()
+        self._reads: dict[object, int] = {}
+        """The thread of each read that ``stop`` has to wait for."""
+        self._read_ended = threading.Condition()
 
     @convert_panics()
     def start(self) -> None:
@@ -165,9 +169,30 @@ class Engine:
         self._system, self._counted = system, set()
 
     def stop(self) -> None:
-        if system := self._system:
-            self._system = None
+        """Refuse new reads, wait for the running ones, and stop Chroma.
+
+        A read keeps the old SQLite connections open, and they would take a new file's journal for their own.
+        """
+        with self._read_ended:
+            system, self._system = self._system, None
+            # A signal handler cannot wait for the read that it has interrupted.
+            self._read_ended.wait_for(lambda: set(self._reads.values()) <= {threading.get_ident()})
+        if system:
             system.stop()
+
+    @contextmanager
+    def reading(self) -> Iterator[bool]:
+        """Yield whether Chroma is running. If so, ``stop`` waits for the block, which must not lock the cache."""
+        read = object()
+        try:
+            with self._read_ended:
+                if is_running := self.is_running():
+                    self._reads[read] = threading.get_ident()
+            yield is_running
+        finally:
+            with self._read_ended:
+                self._reads.pop(read, None)
+                self._read_ended.notify_all()
 
     def is_running(self) -> bool:
         return self._system is not None
