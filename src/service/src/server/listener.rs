@@ -21,6 +21,7 @@ use tracing::warn;
 use super::admission::{self, Admission};
 use super::connection::Connection;
 use super::methods::Methods;
+use super::pacing::{Lines, Pacer};
 use super::peers::{Capacity, Peers, Registration};
 use crate::auth::Credentials;
 use crate::config::{Config, ConfigError};
@@ -75,7 +76,7 @@ impl Listener {
         let admission = Admission::new(state.clone(), peers.clone(), methods.clone(), credentials.clone());
         // The connection limit bounds the channel.
         let (tx, rx) = mpsc::unbounded_channel();
-        tokio::spawn(self.accept(peers, move |stream, registration| {
+        tokio::spawn(self.accept(peers, move |stream, registration, pacer| {
             let tls = credentials.tls();
             let tx = tx.clone();
             async move {
@@ -84,7 +85,7 @@ impl Listener {
                     None => Ok(Box::new(stream) as _),
                 };
                 match stream {
-                    Ok(stream) => drop(tx.send(io::Result::Ok(Connection::new(stream, registration)))),
+                    Ok(stream) => drop(tx.send(io::Result::Ok(Connection::new(stream, registration, pacer)))),
                     Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                         registration
                             .peers
@@ -122,8 +123,8 @@ impl Listener {
             Peers::new(self.state.clone(), Capacity { anonymous: MAX_HTTP_CONNECTIONS, established: 0 });
         let mut builder = http1::Builder::new();
         builder.keep_alive(false).max_buf_size(MAX_FRAME_BYTES as usize);
-        self.accept(peers, move |stream, registration| {
-            let connection = TokioIo::new(Connection::new(Box::new(stream), registration));
+        self.accept(peers, move |stream, registration, pacer| {
+            let connection = TokioIo::new(Connection::new(Box::new(stream), registration, pacer));
             builder.serve_connection(connection, TowerToHyperService::new(router.clone()))
         })
         .await;
@@ -133,8 +134,9 @@ impl Listener {
     async fn accept<F: Future + Send + 'static>(
         self,
         peers: Arc<Peers>,
-        handle: impl Fn(TcpStream, Registration) -> F,
+        handle: impl Fn(TcpStream, Registration, Pacer) -> F,
     ) {
+        let lines = Lines::new();
         let mut ticker = time::interval(STALL_CHECK_INTERVAL);
         let warnings = Throttle::default();
         ticker.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
@@ -153,7 +155,7 @@ impl Listener {
                     let _ = stream.set_nodelay(true);
                     let registration = peers.register(address).await;
                     let closed = registration.peer.closed();
-                    let task = handle(stream, registration);
+                    let task = handle(stream, registration, Pacer::new(&lines));
                     tokio::spawn(async {
                         tokio::select! {
                             _ = task => {}

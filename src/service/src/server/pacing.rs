@@ -10,10 +10,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::{task, time};
 
 use super::BoxFuture;
-use super::peers::{Peers, Registration};
+use super::peers::Peer;
 
 /// An anonymous connection pauses after reading this much, because hyper keeps the buffers that a burst has grown.
 const ANONYMOUS_BYTES: usize = 2 << 10;
@@ -24,10 +25,26 @@ const YIELD_BYTES: usize = 1 << 20;
 /// Connections wait while the runtime's shared queue has more tasks than this. It takes the overflow of the workers' own
 /// queues, so this bounds the calls that have not started. No worker is idle meanwhile.
 const MAX_QUEUED_TASKS: usize = 256;
+/// Only this many connections at the front of a line watch the backlog, because all of them would be a backlog themselves.
+const FRONT_OF_LINE: usize = 32;
+
+/// The connections of one listener that are waiting to read. An established one never waits behind an anonymous one.
+#[derive(Clone)]
+pub(super) struct Lines {
+    anonymous: Arc<Semaphore>,
+    established: Arc<Semaphore>,
+}
+
+impl Lines {
+    pub(super) fn new() -> Self {
+        let line = || Arc::new(Semaphore::new(FRONT_OF_LINE));
+        Lines { anonymous: line(), established: line() }
+    }
+}
 
 /// Decides when one connection may read.
-#[derive(Default)]
 pub(super) struct Pacer {
+    lines: Lines,
     /// The bytes that have been read since the last pause or yield.
     received: usize,
     pause: Option<BoxFuture<()>>,
@@ -35,9 +52,12 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
+    pub(super) fn new(lines: &Lines) -> Self {
+        Pacer { lines: lines.clone(), received: 0, pause: None, turn: None }
+    }
+
     /// Waits until the connection may read, and returns how many bytes. That is never zero.
-    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>, registration: &Registration) -> Poll<usize> {
-        let Registration { peers, peer, .. } = registration;
+    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>, peer: &Peer) -> Poll<usize> {
         let is_anonymous = !peer.is_established();
         if is_anonymous && self.received >= ANONYMOUS_BYTES {
             self.received = 0;
@@ -54,9 +74,11 @@ impl Pacer {
             self.pause = None;
         }
 
-        if self.turn.is_none() && has_backlog() {
-            // hyper stops polling for input if the peer does not read, which must not hold up the other connections.
-            self.turn = Some(task::spawn(wait_for_turn(Arc::clone(peers))));
+        let line = if is_anonymous { &self.lines.anonymous } else { &self.lines.established };
+        // Connections that passed a long line could keep the workers busy enough to starve it.
+        if self.turn.is_none() && (has_backlog() || line.available_permits() == 0) {
+            // This takes a task, because hyper stops polling for input if the peer does not read. The line must move on.
+            self.turn = Some(task::spawn(wait_for_turn(Arc::clone(line))));
         }
         if let Some(turn) = &mut self.turn {
             // The task fails only if the runtime is shutting down.
@@ -75,9 +97,8 @@ fn has_backlog() -> bool {
     Handle::current().metrics().global_queue_depth() > MAX_QUEUED_TASKS
 }
 
-/// Waits for the backlog to end. Only the first in line watches it, because the others would be a backlog themselves.
-async fn wait_for_turn(peers: Arc<Peers>) {
-    let _turn = peers.read_turn.lock().await;
+async fn wait_for_turn(line: Arc<Semaphore>) {
+    let _place = line.acquire().await;
     while has_backlog() {
         task::yield_now().await;
     }

@@ -37,8 +37,6 @@ pub(super) struct Peers {
     capacity: Capacity,
     table: Mutex<Table>,
     anonymous_removed: Notify,
-    /// Orders the connections that are [waiting to read](super::pacing).
-    pub(super) read_turn: tokio::sync::Mutex<()>,
     warnings: Throttle,
 }
 
@@ -52,9 +50,8 @@ impl Peers {
     pub(super) fn new(state: Arc<State>, capacity: Capacity) -> Arc<Self> {
         let table = Default::default();
         let anonymous_removed = Default::default();
-        let read_turn = Default::default();
         let warnings = Default::default();
-        Arc::new(Peers { state, capacity, table, anonymous_removed, read_turn, warnings })
+        Arc::new(Peers { state, capacity, table, anonymous_removed, warnings })
     }
 
     /// Adds an anonymous connection, after closing another one if the limit is reached.
