@@ -2,7 +2,7 @@
 //! A repair must do as well as with a new file, which has zeros there.
 
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Log, Record};
+use stratalog::{CompactOptions, Log, Record};
 use testkit::{is_recycled, manual_options, open};
 
 use super::support::{
@@ -31,7 +31,9 @@ fn append(log: &Log, n: u64, count: usize) {
 fn fixture(later_records: usize) -> Fixture {
     let storage = MemoryStorage::new();
     let log = open(&manual_options().compact_in_background(None), &storage);
-    append(&log, 0, 25);
+    // This keeps the first segment, so that the freed one has two neighbors.
+    append(&log, 2, 1);
+    append(&log, 0, 48);
     append(&log, 1, 2);
     log.stream(stream(0)).delete().unwrap();
     let previous = read_file(&storage, &file_names(&storage, ".free")[0]);
@@ -84,6 +86,19 @@ fn previous_header_costs_no_record() {
             assert!(records == fixture.records, "{context}: {} of {}", records.len(), fixture.records.len());
         }
     }
+}
+
+/// The log forgets a freed range once compaction has merged its neighbors.
+#[test]
+fn previous_header_is_recognized_after_a_merge() {
+    let Fixture { storage, segment, previous, .. } = fixture(40);
+    let log = open(&manual_options(), &storage);
+    assert!(log.compact(&CompactOptions::new()).unwrap().merged > 0);
+    log.close().unwrap();
+    assert!(is_recycled(&storage, &segment));
+    write_at(&storage, &segment, 0, &previous);
+    let findings = format!("{:?}", verify(&storage).findings);
+    assert!(findings.contains("the header of a freed segment"), "{findings}");
 }
 
 #[test]
