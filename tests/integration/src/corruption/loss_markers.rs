@@ -102,8 +102,14 @@ fn losses_survive_repeated_compactions_and_merges() {
 fn losses_survive_the_compaction_of_an_interrupted_merge() {
     for lost in losses() {
         let (storage, records) = repaired_log(&lost);
-        let log = open(&options().segment_bytes(1 << 20), &storage);
+        // A repair gives the lost end of a segment a file of its own, which this joins to the segment again.
+        let log = open(&options(), &storage);
         log.stream(stream(1)).delete().unwrap();
+        log.compact(&CompactOptions::new()).unwrap();
+        log.close().unwrap();
+
+        let log = open(&options().segment_bytes(1 << 20), &storage);
+        log.stream(stream(2)).delete().unwrap();
         let before = image(&storage);
         assert!(log.compact(&CompactOptions::new()).unwrap().merged > 0);
         let crashed = storage.copy().unwrap();
