@@ -33,7 +33,7 @@ Exit codes:
   1  the operation failed
   2  invalid usage
   3  invalid input; the affected batch was not written
-  4  the log is corrupt (1 if a service reports it)
+  4  the log is corrupt (1 if that fails a request to a service)
   5  the log is open for writing in another process
   6  not a log, or a newer format version; nothing was changed
   130  ingest, export, repair or demo was interrupted by Ctrl-C or SIGTERM; committed records are kept";

@@ -367,7 +367,7 @@ class Ingest(BaseLog):
         Each collection has its own order, cursor and retries, as if by ``Collection.subscribe``, so ``consume``
         runs for up to ``max_callback_threads`` collections at once. A collection that is deleted and created
         again is consumed again. If someone else moves a collection's cursor, delivery continues from there
-        after the next batch. The logger receives the failures of at most ten collections in 30 seconds.
+        at its next write. The logger receives the failures of at most ten collections in 30 seconds.
 
         Once this has returned, the cursor holds back purges in every collection, even in one that is created
         while no consumer is running. It does so until ``retire_cursor`` is called.

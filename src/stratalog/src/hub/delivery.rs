@@ -97,12 +97,6 @@ fn deliver_batches(
         if let Some(linger) = task.linger.filter(|linger| !linger.is_over(feed, subscription)) {
             return Outcome::Lingering(linger.deadline);
         }
-        if task.retry_end.is_some()
-            && subscription.is_supervised()
-            && has_cursor_moved(feed, subscription, task)
-        {
-            return displace(subscription);
-        }
         let has_lingered = task.linger.take().is_some();
         let result = task.reader.read_batch(feed, task.limits, task.retry_end, records);
         subscription.rewind_to(task.reader.position());
@@ -128,6 +122,9 @@ fn deliver_batches(
         if !has_lingered && let Some(linger) = start_linger(state, subscription, task, records) {
             task.linger = Some(linger);
             return Outcome::Lingering(linger.deadline);
+        }
+        if subscription.is_supervised() && has_cursor_moved(feed, subscription, task) {
+            return displace(subscription);
         }
         let (count, last) = match invoke_callback(subscription, task, records) {
             Ok(consumed) => consumed,
@@ -185,11 +182,11 @@ fn check_first_cursor(
     Ok(())
 }
 
-/// Returns whether someone else has moved the cursor. While its callback fails, a subscription makes no advance that
-/// would reveal this.
+/// Returns whether someone else has moved the cursor. The next advance would reveal this only after a batch had been
+/// delivered out of order, and never while the callback fails.
 fn has_cursor_moved(feed: &dyn Feed, subscription: &Subscription, task: &Task) -> bool {
     let Start::Cursor(name) = &subscription.options.start else { return false };
-    // The read that follows reports an outage.
+    // If this request fails, the advance still makes the same check.
     feed.cursor_state(subscription.stream, name).is_ok_and(|state| {
         state.generation != task.generation
             || state.cursor.is_some_and(|cursor| cursor.seq_id > task.reader.position())

@@ -1,6 +1,6 @@
 //! Operations for servers and migration tools.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
 use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result};
@@ -13,6 +13,9 @@ use crate::{
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
 /// purge points and cursors in one frame.
 const CONTINUE_CHUNK: usize = 1 << 17;
+
+/// The maximum number of collections that one request lists in order to find their names.
+const FIND_PAGE: usize = 1_000;
 
 /// Operations for serving or migrating a log, returned by [`Ingest::admin`]. They are not part of the
 /// documented API, and can change in any release.
@@ -123,9 +126,22 @@ impl Admin<'_> {
 
     /// Returns a collection with its stored name, unless it has never held a record or is deleted.
     pub fn find_collection(&self, id: StreamId) -> Result<Option<StreamName>> {
-        let before = u128::from_be_bytes(*id.as_bytes()).checked_sub(1).map(StreamId::from_u128);
-        let info = self.list_collections(before, 1)?.pop().filter(|info| info.id == id);
-        Ok(info.map(|info| info.name.map_or(id.into(), StreamName::verbatim)))
+        Ok(self.find_collections([id].into())?.pop())
+    }
+
+    /// Like [`find_collection`](Self::find_collection) for many collections, with one request for each page of them.
+    pub fn find_collections(&self, mut ids: BTreeSet<StreamId>) -> Result<Vec<StreamName>> {
+        let mut found = Vec::new();
+        while let Some(&first) = ids.first() {
+            let before = u128::from_be_bytes(*first.as_bytes()).checked_sub(1).map(StreamId::from_u128);
+            let page = self.list_collections(before, ids.len().min(FIND_PAGE))?;
+            let Some(last) = page.last().map(|info| info.id.max(first)) else { break };
+            let wanted = page.into_iter().filter(|info| ids.contains(&info.id));
+            found.extend(wanted.map(|info| info.name.map_or(info.id.into(), StreamName::verbatim)));
+            ids = ids.split_off(&last);
+            ids.remove(&last);
+        }
+        Ok(found)
     }
 
     /// Returns the state of a collection and one of its cursors in one round trip. A failover may undo it.

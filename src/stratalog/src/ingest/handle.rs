@@ -190,7 +190,7 @@ impl Ingest {
     /// and created again is consumed again. A [fork](Collection::fork) starts where the cursor of its source was.
     ///
     /// If someone else moves the cursor of a collection, delivery continues from the new position. The subscription
-    /// notices that when it next advances the cursor or retries, so an idle collection needs another record. A
+    /// checks for this before each call of `consume`, so an idle collection needs another record. A
     /// collection stops if retention has purged past its cursor.
     ///
     /// Once this has returned, the cursor holds back purges in every stream of the log, even in one that is created while

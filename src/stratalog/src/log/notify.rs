@@ -98,6 +98,8 @@ impl AtomicWatermarks {
     }
 
     /// Blocks until `condition` holds or the timeout expires. The condition is rechecked after each commit.
+    ///
+    /// It must not read the metadata, whose lock a commit may hold while it notifies the waiters.
     pub(crate) fn wait(&self, timeout: Option<Duration>, condition: impl Fn() -> bool) {
         self.notifier.wait(timeout, condition);
     }

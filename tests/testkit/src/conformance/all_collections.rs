@@ -228,7 +228,7 @@ pub(super) fn collection_follows_a_rollback_of_its_cursor(ingest: &Client) -> Te
     assert!(all.wait_for("a", append(ingest, "a", 2)?, ingest.timeout)?);
     ingest.collection("a").cursor("c").rollback(SeqId(0))?;
     assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
-    assert_eq!(received.of("a"), [1, 2, 3, 1, 2, 3]);
+    assert_eq!(received.of("a"), [1, 2, 1, 2, 3]);
     assert_eq!(all.status()?, []);
     Ok(())
 }

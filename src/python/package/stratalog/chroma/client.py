@@ -236,6 +236,7 @@ class PersistentClient(Client):
 
         The owner first spends up to ``timeout`` seconds on the backlog, on a fold that is due and on the cache's
         checksums, but stops once another process makes a call. The next owner continues with whatever remains.
+        Queries that are already running finish first, even after the timeout.
 
         Raises:
             RejectedError: Chroma has rejected writes since the last report. The client is closed regardless.

@@ -94,10 +94,9 @@ impl Subscriptions {
                 listed.push(CollectionProgress::new(member.collection.clone(), lag_records, health));
             }
         }
-        for (id, lag_records) in lags {
-            if let Some(collection) = ingest.admin().find_collection(id)? {
-                listed.push(CollectionProgress::new(collection, lag_records, Health::default()));
-            }
+        for collection in ingest.admin().find_collections(lags.keys().copied().collect())? {
+            let lag_records = lags.remove(&collection.id()).unwrap_or(0);
+            listed.push(CollectionProgress::new(collection, lag_records, Health::default()));
         }
         listed.sort_unstable_by_key(|progress| progress.collection.id());
         Ok(listed)
