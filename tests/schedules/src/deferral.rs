@@ -21,11 +21,15 @@ impl Race {
     fn new(disk: Disk, options: Options) -> Race {
         let maintenance = if thread_rng().gen_bool(0.5) { Maintenance::Threads } else { Maintenance::Caller };
         let log = open(&options.maintenance(maintenance), &disk);
-        // Advances are deferred after one has met a batch, which is certain without a committer.
         let orders = log.stream(stream(1));
-        let pending = orders.submit(&batch(0, 0)).unwrap();
         orders.cursor("c").open().unwrap();
-        let target = pending.wait().unwrap().first_seq_id;
+        // Advances are deferred after four in a row have met a batch, which is certain without a committer.
+        let mut target = SeqId(0);
+        for n in 0..4 {
+            let pending = orders.submit(&batch(9, n)).unwrap();
+            log.stream(stream(9)).cursor("earlier").advance(target).unwrap();
+            target = pending.wait().unwrap().first_seq_id;
+        }
         Race { disk, log, target }
     }
 

@@ -62,6 +62,7 @@ use crate::log::metadata::attributes::{NAME_KEY, check_stream_name};
 use crate::log::notify::Signals;
 use crate::log::observers::Observers;
 use crate::log::write::completion::{GroupCompletion, Ticket};
+use crate::log::write::group_delay::MAX_DEFERRAL;
 use crate::log::write::staging::{
     CommitGroup, FrameStamp, WriteState, append_result, check_limits, check_sequence,
 };
@@ -349,15 +350,25 @@ impl Appender {
             let is_first = state.group.deferred_tickets == 0;
             state.group.deferred_tickets += controls.len();
             if is_first {
-                state = self.await_next_batch(ticket, state);
+                self.await_next_batch(ticket, state);
+            } else {
+                drop(state);
             }
-            drop(state);
             ticket.wait()
         })
     }
 
     /// Blocks until a leader has taken the group of a deferred ticket, and leads it if no batch arrives in time.
-    fn await_next_batch<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
+    fn await_next_batch<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) {
+        if state.leader.has_leader() {
+            // Sleeping through this commit and the next saves the producer from waking this thread in between.
+            let two_commits = (state.sync_time * 5 / 2).min(MAX_DEFERRAL);
+            drop(state);
+            if ticket.wait_for(two_commits) {
+                return;
+            }
+            state = self.lock();
+        }
         while ticket.belongs_to(&state.group.completion) {
             if state.leader.has_leader() {
                 state.wait(&self.group_finished);
@@ -365,10 +376,9 @@ impl Appender {
                 state.wait_until(&self.group_finished, deadline);
             } else {
                 state.group.deferred_tickets = 0;
-                return self.drive(state, Caller::Opportunistic);
+                return drop(self.drive(state, Caller::Opportunistic));
             }
         }
-        state
     }
 
     /// Stages control records, each with a ticket, and calls `commit` with the last one. Returns its SeqId.

@@ -13,8 +13,8 @@
 //!
 //! A sync that holds only the advance of a cursor, or a purge, makes a lone producer wait twice as long. While
 //! producers are appending, such records are therefore *deferred*: they are staged, but their thread neither leads nor
-//! counts as a waiter, and the next batch commits them. If no batch is staged within one sync time of the last
-//! one's commit, they commit by themselves. [`Deferral`] makes these decisions.
+//! counts as a waiter, and the next batch commits them. If no batch follows within a sync time or two, they
+//! commit by themselves. [`Deferral`] makes these decisions.
 
 use std::time::Duration;
 
@@ -28,7 +28,11 @@ const DELEGATION_THRESHOLD: usize = 3;
 const SYNC_TIME_DIVISOR: u32 = 4;
 
 /// Limits a deferral, because one stalled sync inflates the average sync time.
-const MAX_DEFERRAL: Duration = Duration::from_millis(100);
+pub(super) const MAX_DEFERRAL: Duration = Duration::from_millis(100);
+
+/// Progress is deferred once it has met this many batches in a row. Several producers that each wait for the consumer
+/// cause shorter series by chance.
+const MIN_MEETINGS: u32 = 4;
 
 /// Tracks whether there is a leader, and how many threads to expect in the next group.
 #[derive(Debug, Default)]
@@ -119,10 +123,10 @@ impl LeaderState {
 /// Decides whether a consumer's progress waits for the next batch, and for how long.
 #[derive(Debug, Default)]
 pub(crate) struct Deferral {
-    /// Whether the last commit of progress shared its sync with a batch, or delayed one.
+    /// The number of consecutive commits of progress that shared their sync with a batch, or delayed one.
     ///
     /// A recent batch does not suffice, because its producer may be waiting for the consumer.
-    expects_batch: bool,
+    meetings: u32,
     /// When to stop waiting for the next batch.
     deadline: Option<Instant>,
 }
@@ -135,12 +139,12 @@ impl Deferral {
 
     /// Records that progress has been synced, and whether a batch was staged with it or during its sync.
     pub(crate) fn record_progress(&mut self, met_batch: bool) {
-        self.expects_batch = met_batch;
+        self.meetings = if met_batch { self.meetings.saturating_add(1) } else { 0 };
     }
 
     /// Returns whether progress that is staged now is deferred.
     pub(crate) fn expects_batch(&self) -> bool {
-        self.expects_batch
+        self.meetings >= MIN_MEETINGS
     }
 
     /// Returns until when deferred progress waits on a log without a leader, or `None` if it must commit now.
@@ -186,12 +190,16 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_deferred_only_after_it_has_met_a_batch() {
+    fn progress_is_deferred_only_while_it_keeps_meeting_batches() {
         let mut deferral = Deferral::default();
-        for met_batch in [false, true, false] {
-            deferral.record_progress(met_batch);
-            deferral.record_batches(SYNC_TIME);
-            assert_eq!(deferral.expects_batch(), met_batch);
+        for _ in 0..2 {
+            for _ in 0..MIN_MEETINGS {
+                deferral.record_batches(SYNC_TIME);
+                assert!(!deferral.expects_batch());
+                deferral.record_progress(true);
+            }
+            assert!(deferral.expects_batch());
+            deferral.record_progress(false);
         }
     }
 
