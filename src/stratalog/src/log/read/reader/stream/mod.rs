@@ -63,7 +63,7 @@ impl StreamPosition {
 
 /// The state of the log before a search for the stream's next frame.
 pub(super) struct Search {
-    /// The committed watermark.
+    /// The SeqId through which the search sees every record.
     visible: u64,
     /// Whether the reader may have passed corrupt frames of its stream.
     suspects_corruption: bool,
@@ -362,7 +362,14 @@ impl Walker for StreamReader {
         let source = &self.walk.source;
         let suspects_corruption = self.stream.evidence.suspects_corruption();
         let committed = suspects_corruption.then(|| source.committed_stream(self.stream.id)).flatten();
-        Search { visible: source.store.watermarks.committed(), suspects_corruption, committed }
+        // A commit appears in the stream's state just before the watermark advances. If `visible` did not cover the
+        // state, the search would take the corrupt frames for records that are not committed yet.
+        let visible = if suspects_corruption {
+            source.store.last_visible_seq()
+        } else {
+            source.store.watermarks.committed()
+        };
+        Search { visible, suspects_corruption, committed }
     }
 
     fn end_search(&mut self, search: Search) -> Result<bool> {
