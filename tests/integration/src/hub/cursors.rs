@@ -67,7 +67,9 @@ fn purge_follows_slowest_cursor() {
     for n in 0..100 {
         append(n);
     }
-    recv_seq_ids(&rx, 100);
+    let last = recv_seq_ids(&rx, 100)[99];
+    // The purge follows the callback.
+    subscription.wait_for(SeqId(last), None).unwrap();
     assert!(
         log.stream(stream(1)).purge_point().is_none_or(|point| point.seq_id == SeqId(0)),
         "purged past a cursor"
