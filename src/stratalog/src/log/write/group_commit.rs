@@ -362,9 +362,9 @@ impl Appender {
     fn await_next_batch<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) {
         if state.leader.has_leader() {
             // Sleeping through this commit and the next saves the producer from waking this thread in between.
-            let two_commits = (state.sync_time * 5 / 2).min(MAX_DEFERRAL);
+            let timeout = (state.sync_time * 5 / 2).min(MAX_DEFERRAL);
             drop(state);
-            if ticket.wait_for(two_commits) {
+            if ticket.wait_for(timeout) {
                 return;
             }
             state = self.lock();

@@ -30,9 +30,9 @@ const SYNC_TIME_DIVISOR: u32 = 4;
 /// Limits a deferral, because one stalled sync inflates the average sync time.
 pub(super) const MAX_DEFERRAL: Duration = Duration::from_millis(100);
 
-/// Progress is deferred once it has met this many batches in a row. Several producers that each wait for the consumer
+/// Progress is deferred once it has overlapped a batch this many times in a row. Producers that each wait for the consumer
 /// cause shorter series by chance.
-const MIN_MEETINGS: u32 = 4;
+const MIN_OVERLAPS: u32 = 4;
 
 /// Tracks whether there is a leader, and how many threads to expect in the next group.
 #[derive(Debug, Default)]
@@ -126,7 +126,7 @@ pub(crate) struct Deferral {
     /// The number of consecutive commits of progress that shared their sync with a batch, or delayed one.
     ///
     /// A recent batch does not suffice, because its producer may be waiting for the consumer.
-    meetings: u32,
+    overlaps: u32,
     /// When to stop waiting for the next batch.
     deadline: Option<Instant>,
 }
@@ -138,13 +138,13 @@ impl Deferral {
     }
 
     /// Records that progress has been synced, and whether a batch was staged with it or during its sync.
-    pub(crate) fn record_progress(&mut self, met_batch: bool) {
-        self.meetings = if met_batch { self.meetings.saturating_add(1) } else { 0 };
+    pub(crate) fn record_progress(&mut self, overlaps_batch: bool) {
+        self.overlaps = if overlaps_batch { self.overlaps.saturating_add(1) } else { 0 };
     }
 
     /// Returns whether progress that is staged now is deferred.
     pub(crate) fn expects_batch(&self) -> bool {
-        self.meetings >= MIN_MEETINGS
+        self.overlaps >= MIN_OVERLAPS
     }
 
     /// Returns until when deferred progress waits on a log without a leader, or `None` if it must commit now.
@@ -190,10 +190,10 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_deferred_only_while_it_keeps_meeting_batches() {
+    fn progress_is_deferred_only_while_it_keeps_overlapping_batches() {
         let mut deferral = Deferral::default();
         for _ in 0..2 {
-            for _ in 0..MIN_MEETINGS {
+            for _ in 0..MIN_OVERLAPS {
                 deferral.record_batches(SYNC_TIME);
                 assert!(!deferral.expects_batch());
                 deferral.record_progress(true);
