@@ -333,14 +333,18 @@ fn records_that_chroma_has_compacted_are_not_consumed() {
     }
 }
 
+/// Creates three records in the collection `x`, which the log-wide cursor `indexer` has yet to consume.
+fn create_log_with_absent_consumer(dir: &str) {
+    let log = log_from_one(dir);
+    drop(log.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap());
+    append_lines(&log, "x", &numbered(0..3));
+}
+
 #[test]
 fn advice_about_a_log_wide_cursor_is_to_retire_it() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let log = log_from_one(&dir);
-    drop(log.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap());
-    append_lines(&log, "x", &numbered(0..3));
-    drop(log);
+    create_log_with_absent_consumer(&dir);
     let cursors = |arguments: &str| run(&format!("cursors --dir {dir} --collection x {arguments}"));
 
     cursors("--drop indexer").fails_with(1, "--retire");
@@ -360,10 +364,7 @@ fn advice_about_a_log_wide_cursor_is_to_retire_it() {
 fn log_wide_cursor_is_shown_until_it_is_retired() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let log = log_from_one(&dir);
-    drop(log.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap());
-    append_lines(&log, "x", &numbered(0..3));
-    drop(log);
+    create_log_with_absent_consumer(&dir);
     for command in ["stat", "cursors"] {
         let text = run(&format!("{command} --dir {dir}")).text();
         assert!(
