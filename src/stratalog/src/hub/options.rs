@@ -225,9 +225,10 @@ impl SubscribeOptions {
     /// the start is a cursor.
     ///
     /// This lets a consumer resume after a restart, at the cost of one commit per batch. On a local log, that commit
-    /// shares the sync of the next append while producers are busy. A failed cursor
+    /// usually shares the sync of the next append if a producer appends without pausing. A failed cursor
     /// update counts as a failed attempt, and is retried without redelivering the batch. If the cursor is
     /// rolled back or removed, the subscription stops at its next update instead of overwriting that change.
+    /// [`subscribe_all`](crate::ingest::Ingest::subscribe_all) follows a rollback instead.
     ///
     /// Pass `false` if the callback returns before its work is saved, and advance the cursor after each save.
     #[must_use]

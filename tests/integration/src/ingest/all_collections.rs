@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord};
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
-use stratalog::{Error as LogError, Log, Retention, SeqId, Start, SubscriptionState, check};
+use stratalog::{
+    Error as LogError, Log, Retention, SeqId, Start, SubscribeOptions, SubscriptionState, check,
+};
 use testkit::clock::ClockedStorage;
 use testkit::wrapped::{Gate, HookedStorage, no_hook};
 use testkit::{TIMEOUT, buffered_options, manual_options, small_options, spawn_with, wait_until};
@@ -235,6 +237,34 @@ fn running_consumer_stops_when_retention_passes_its_cursor() {
     wait_until("it stops", || has_state(SubscriptionState::Stopped));
     let error = all.wait_for("a", append(&ingest, "a"), TIMEOUT).unwrap_err();
     assert!(matches!(error, Error::Log(LogError::Purged { past_cursor: true, .. })), "{error}");
+}
+
+#[test]
+fn removing_a_cursor_does_not_hide_that_retention_has_passed_it() {
+    let clock = ClockedStorage::at(0);
+    let options = manual_options().retention_past_cursors(Retention::new().max_age(Duration::from_secs(1)));
+    let ingest = IngestOptions::new().log(options).open_storage(Arc::new(clock.clone())).unwrap();
+    (0..2).for_each(|_| _ = append(&ingest, "a"));
+    let (called, calls) = mpsc::sync_channel(0);
+    let options = SubscribeOptions::from(Start::cursor("indexer")).max_batch_records(1);
+    let consume = move |_: &_, _: &[_]| {
+        // The first call blocks in the second send, until the receiver is dropped.
+        (0..2).for_each(|_| _ = called.send(()));
+        Ok(())
+    };
+    let all = ingest.subscribe_all(options, consume).unwrap();
+    calls.recv_timeout(TIMEOUT).unwrap();
+    for _ in 0..2 {
+        ingest.log().unwrap().run_maintenance().unwrap();
+        clock.advance(10_000_000);
+    }
+    let was_removed = ingest.collection("a").cursor("indexer").remove();
+    drop(calls);
+    assert!(was_removed.unwrap());
+    assert_eq!(ingest.collection("a").read(..).unwrap().count(), 0);
+
+    let error = all.wait_for("a", append(&ingest, "a"), TIMEOUT).unwrap_err();
+    assert!(matches!(error, Error::Log(LogError::CursorReset { .. })), "{error}");
 }
 
 #[test]

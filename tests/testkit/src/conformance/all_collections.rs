@@ -233,6 +233,23 @@ pub(super) fn collection_follows_a_rollback_of_its_cursor(ingest: &Client) -> Te
     Ok(())
 }
 
+pub(super) fn collection_fails_while_its_cursor_is_removed(ingest: &Client) -> TestResult {
+    let received = Received::default();
+    let all = received.subscribe(ingest, from_cursor("c"))?;
+    let consumed = append(ingest, "a", 2)?;
+    assert!(all.wait_for("a", consumed, ingest.timeout)?);
+    let cursor = ingest.collection("a").cursor("c");
+    cursor.remove()?;
+    let last = append(ingest, "a", 1)?;
+    assert_err!(all.wait_for("a", last, ingest.timeout), Error::Log(LogError::CursorReset { .. }));
+    assert_eq!(all.status()?[0].state, SubscriptionState::Retrying);
+    assert!(all.wait_for("b", append(ingest, "b", 1)?, ingest.timeout)?);
+
+    cursor.advance(consumed)?;
+    received.expect("a", &[1, 2, 3]);
+    Ok(())
+}
+
 pub(super) fn failing_collection_follows_an_advance_of_its_cursor(ingest: &Client) -> TestResult {
     let (tx, rx) = mpsc::channel();
     let all = ingest.subscribe_all(from_cursor("c"), move |_, entries| match entries[0].log_offset {

@@ -341,6 +341,7 @@ cases! { $
         recreated_collection_is_consumed_again
         callback_gets_the_names_of_collections_that_come_and_go
         collection_follows_a_rollback_of_its_cursor
+        collection_fails_while_its_cursor_is_removed
         failing_collection_follows_an_advance_of_its_cursor
         running_collection_follows_an_advance_of_its_cursor
         deletion_ends_the_trouble_of_a_collection
