@@ -7,7 +7,7 @@ use std::process::{Command, ExitStatus};
 use anyhow::{Result, ensure};
 use rustix::process::{Signal, getpid, kill_process};
 use stratalog_bench::engine::{Config, EngineInfo};
-use stratalog_bench::ingest::Pipeline;
+use stratalog_bench::ingest::{Pipeline, QueueConfig};
 use stratalog_bench::{Dataset, fill_queue};
 use stratalog_compare::sample;
 
@@ -39,7 +39,7 @@ fn check_killed(status: ExitStatus) -> Result<()> {
 
 /// Fills a queue with real records, then kills this process with the consumer still running.
 pub(crate) fn ingest_and_crash(info: &EngineInfo, dir: &Path, batches: usize) -> Result<()> {
-    let pipeline = Pipeline::open(info, dir, sample::records()?.leak(), 1)?;
+    let pipeline = Pipeline::open(info, dir, sample::records()?.leak(), QueueConfig::default())?;
     fill_queue(&pipeline, batches)?;
     Ok(kill_process(getpid(), Signal::KILL)?)
 }

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
 use stratalog_bench::engine::EngineInfo;
+use stratalog_bench::ingest::QueueConfig;
 use stratalog_bench::{
     Dataset, Machine, RECOVERY_MEBIBYTES, Report, Runner, Sample, Settings, Workload, ingest, read_csv,
     write_csv,
@@ -171,9 +172,18 @@ fn main() -> Result<()> {
 fn all_workloads(quick: bool) -> Result<Vec<Workload>> {
     let records = &*sample::records()?.leak();
     let ingest =
-        |(producers, batch_records)| Workload::Ingest { records, producers, batch_records, collections: 1 };
-    let mut workloads = [(1, 1), (1, 100), (16, 1), (16, 100)].map(ingest).to_vec();
-    workloads.push(Workload::Ingest { records, producers: 16, batch_records: 10, collections: 1_000 });
+        |producers, batch_records, queue| Workload::Ingest { records, producers, batch_records, queue };
+    let plain = QueueConfig::default();
+    let slow_disk = QueueConfig { sync_delay: Duration::from_millis(4), ..plain };
+    let mut workloads = vec![
+        ingest(1, 1, plain),
+        ingest(1, 100, plain),
+        ingest(16, 1, plain),
+        ingest(16, 100, plain),
+        ingest(16, 10, QueueConfig { collections: 1_000, ..plain }),
+        ingest(1, 1, slow_disk),
+        ingest(1, 1, QueueConfig { sink_delay: Duration::from_millis(2), ..slow_disk }),
+    ];
     workloads.extend([1, 16, 64].map(|producers| Workload::Durable { producers }));
     workloads.extend([Workload::DurableBatches, Workload::Pipelined]);
     workloads.extend([Workload::Buffered, Workload::BufferedBatches]);

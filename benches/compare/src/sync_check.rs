@@ -8,11 +8,13 @@ use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use stratalog::ingest::OperationRecord;
 use stratalog_bench::Workload;
 use stratalog_bench::engine::{Config, EngineInfo};
+use stratalog_bench::ingest::QueueConfig;
 
 const PRODUCERS: usize = 4;
 const APPENDS_PER_PRODUCER: usize = 25;
@@ -66,9 +68,10 @@ pub(crate) fn check(engine: &str, dir: &Path, mode: Mode) -> Result<()> {
 /// The body of the traced child process.
 pub(crate) fn traced_appends(info: &EngineInfo, dir: &Path, mode: Mode) -> Result<()> {
     if mode == Mode::Ingest {
-        let queue = info.open_queue.context("this engine is not a queue")?(dir, 1, Box::new(drop))?;
+        let open = info.open_queue.context("this engine is not a queue")?;
+        let queue = open(dir, QueueConfig::default(), Arc::default())?;
         let batch = &*vec![OperationRecord::delete("id")].leak();
-        append_between_markers(|_| Ok(|| queue.submit(0, batch)))?;
+        append_between_markers(|_| Ok(|| queue.submit(0, batch).map(drop)))?;
         return queue.close();
     }
     let config = Config {

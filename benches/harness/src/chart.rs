@@ -82,6 +82,8 @@ fn plain_title(workload: &str) -> &str {
         "ingest-16-by-1" => "16 producers to a consumer: single records",
         "ingest-16-by-100" => "16 producers to a consumer: batches of 100",
         "ingest-1000-collections" => "16 producers, 1,000 collections: batches of 10",
+        "ingest-slow-disk" => "Single records, 4 ms per sync",
+        "ingest-slow-disk-and-sink" => "Single records, 4 ms per sync, 2 ms per callback",
         "durable-1-producer" => "One durable producer",
         "durable-16-producers" => "16 durable producers",
         "durable-64-producers" => "64 durable producers",

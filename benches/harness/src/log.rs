@@ -19,7 +19,7 @@ const RETAINED_BYTES: u64 = 64 << 20;
 pub const STRATALOG: EngineInfo = EngineInfo {
     recovers_large_logs: true,
     supports: |_| true,
-    open_queue: Some(|dir, collections, consumer| LogQueue::open(dir, collections, consumer, Options::new())),
+    open_queue: Some(|dir, config, consumer| LogQueue::open(dir, config, consumer, Options::new())),
     ..EngineInfo::new("stratalog", |dir, config| Ok(Box::new(LogEngine::open(dir, config, Options::new())?)))
 };
 
@@ -31,8 +31,8 @@ pub const NO_RECYCLING: EngineInfo = EngineInfo {
     supports: |workload| {
         matches!(workload, Workload::Ingest { batch_records: 2.., .. } | Workload::RecycledRecovery(_))
     },
-    open_queue: Some(|dir, collections, consumer| {
-        LogQueue::open(dir, collections, consumer, Options::new().recycle(false))
+    open_queue: Some(|dir, config, consumer| {
+        LogQueue::open(dir, config, consumer, Options::new().recycle(false))
     }),
     ..EngineInfo::new("stratalog-no-recycling", |dir, config| {
         Ok(Box::new(LogEngine::open(dir, config, Options::new().recycle(false))?))

@@ -30,6 +30,7 @@ pub(crate) struct Measurement {
     /// Number of records appended or read, or number of opens.
     count: usize,
     latency_nanos: Histogram<u64>,
+    delivery_nanos: Histogram<u64>,
     /// The server's usage before and after the loop.
     server: Option<(ServerUsage, ServerUsage)>,
     /// The dataset indexes that each producer appended.
@@ -40,6 +41,7 @@ impl Measurement {
     fn start() -> Result<Self> {
         Ok(Self {
             latency_nanos: Histogram::new(2)?,
+            delivery_nanos: Histogram::new(2)?,
             start_cpu_seconds: cpu_seconds(),
             start: Instant::now(),
             elapsed: Duration::ZERO,
@@ -52,6 +54,10 @@ impl Measurement {
 
     fn record_latency(&mut self, latency: Duration) -> Result<()> {
         Ok(self.latency_nanos.record(latency.as_nanos() as u64)?)
+    }
+
+    pub(crate) fn record_delivery_delay(&mut self, delay: Duration) -> Result<()> {
+        Ok(self.delivery_nanos.record(delay.as_nanos() as u64)?)
     }
 
     fn finish(mut self) -> Self {
@@ -70,6 +76,11 @@ impl Measurement {
         if !self.latency_nanos.is_empty() {
             let micros = |quantile| self.latency_nanos.value_at_quantile(quantile) as f64 / 1e3;
             metrics.extend(Metric::LATENCIES.map(|(metric, _, quantile)| (metric, micros(quantile))));
+        }
+        if !self.delivery_nanos.is_empty() {
+            let micros = |quantile| self.delivery_nanos.value_at_quantile(quantile) as f64 / 1e3;
+            metrics.push((Metric::DeliveryP50Micros, micros(0.5)));
+            metrics.push((Metric::DeliveryP99Micros, micros(0.99)));
         }
         if let Some((before, after)) = self.server {
             metrics.push((Metric::ClientCpuMicros, self.cpu_seconds * 1e6 / self.count as f64));

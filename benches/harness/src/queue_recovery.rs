@@ -35,7 +35,7 @@ pub type CrashQueueFn = fn(&EngineInfo, &Path, usize) -> Result<()>;
 /// Fails if the queue reports an error or loses records.
 pub fn fill_queue(pipeline: &Pipeline, batches: usize) -> Result<()> {
     pipeline.warm_up(WARM_UP_RECORDS)?;
-    (0..batches).try_for_each(|number| pipeline.submit(0, number, BATCH_RECORDS))
+    (0..batches).try_for_each(|number| pipeline.submit(0, number, BATCH_RECORDS).map(drop))
 }
 
 /// The files of a stratalog queue whose process was killed.

@@ -10,7 +10,8 @@ use crate::{Metric, Report};
 
 const LEGEND: &str = "Values are medians over the rounds. Rates count records or opens. Latencies are per call, in microseconds.\n\
     The ratio is stratalog's rate divided by the other rate. Its 95% confidence interval is in parentheses,\n\
-    if there are at least six rounds. The result is a tie if that includes 1.\n\
+    if there are at least six rounds. The result is a tie if the interval includes 1.\n\
+    Delivery is the time in microseconds from the start of a submit until the consumer has the whole batch.\n\
     Any peers that recycle, and their control, are compared with stratalog-recycling.";
 
 pub(crate) fn text(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -41,8 +42,8 @@ fn rows(workload: &WorkloadStats) -> Vec<Vec<String>> {
     let mut header = vec!["engine", "per second", "ratio", "result"];
     header.extend(Metric::LATENCIES.map(|(_, label, _)| label));
     let is_measured = |metric| workload.engines.iter().any(|engine| engine.metrics.contains_key(metric));
-    let resources: Vec<_> = Metric::RESOURCES.iter().filter(|(metric, _)| is_measured(metric)).collect();
-    header.extend(resources.iter().map(|(_, label)| *label));
+    let optional: Vec<_> = Metric::OPTIONAL.iter().filter(|(metric, _)| is_measured(metric)).collect();
+    header.extend(optional.iter().map(|(_, label)| *label));
     let mut rows = vec![header.into_iter().map(str::to_owned).collect()];
     for engine in &workload.engines {
         let cell = |metric| engine.median(metric).map_or("-".to_owned(), format_number);
@@ -50,7 +51,7 @@ fn rows(workload: &WorkloadStats) -> Vec<Vec<String>> {
         let verdict = engine.ratio.as_ref().and_then(Ratio::verdict).unwrap_or_default();
         let mut row = vec![engine.name.clone(), cell(Metric::Rate), ratio, verdict.to_owned()];
         row.extend(Metric::LATENCIES.map(|(metric, ..)| cell(metric)));
-        row.extend(resources.iter().map(|(metric, _)| cell(*metric)));
+        row.extend(optional.iter().map(|(metric, _)| cell(*metric)));
         rows.push(row);
     }
     rows

@@ -30,6 +30,10 @@ pub enum Metric {
     P999Micros,
     /// Highest sampled latency.
     MaxMicros,
+    /// Median delay from the start of a submit until the consumer of a queue has the whole batch.
+    DeliveryP50Micros,
+    /// 99th percentile of the same delay.
+    DeliveryP99Micros,
     /// CPU time per record in the benchmark's process, for an engine that has a server.
     ClientCpuMicros,
     /// CPU time per record in the server.
@@ -48,8 +52,10 @@ impl Metric {
         (Self::MaxMicros, "max", 1.0),
     ];
 
-    /// The metrics of engines that have a server, with their labels.
-    pub(crate) const RESOURCES: [(Self, &str); 3] = [
+    /// The metrics that only queues or servers have, with their labels.
+    pub(crate) const OPTIONAL: [(Self, &str); 5] = [
+        (Self::DeliveryP50Micros, "delivery p50"),
+        (Self::DeliveryP99Micros, "delivery p99"),
         (Self::ClientCpuMicros, "client CPU µs/record"),
         (Self::ServerCpuMicros, "server CPU µs/record"),
         (Self::ServerMemoryMib, "server MiB"),

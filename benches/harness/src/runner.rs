@@ -133,9 +133,9 @@ impl Runner<'_> {
         let records = config.capacity_bytes as usize / config.record_bytes;
         let open = move |dir: &TempDir| (info.open)(dir.path(), config);
         let measure: Measure<'a> = match workload {
-            Workload::Ingest { records, producers, batch_records, collections } => Box::new(move |_| {
+            Workload::Ingest { records, producers, batch_records, queue } => Box::new(move |_| {
                 let dir = self.create_dir(info)?;
-                let pipeline = Pipeline::open(info, dir.path(), records, collections)?;
+                let pipeline = Pipeline::open(info, dir.path(), records, queue)?;
                 pipeline
                     .warm_up(self.records_in(info.queue_warm_up_bytes.min(self.settings.append_bytes)))?;
                 self.settle();
@@ -366,6 +366,7 @@ mod tests {
     use stratalog::ingest::OperationRecord;
 
     use super::*;
+    use crate::ingest::QueueConfig;
     use crate::{Metric, baseline, log};
 
     fn runner(dir: &Path) -> Runner<'_> {
@@ -378,6 +379,11 @@ mod tests {
             sync_file_system: false,
         };
         Runner { dir, data: Dataset::new(300), settings }
+    }
+
+    fn records() -> &'static [OperationRecord] {
+        let record = |id: usize| OperationRecord::add(id.to_string()).embedding([0.5; 8]);
+        (0..250).map(record).collect::<Vec<_>>().leak()
     }
 
     /// Stands in for a crash, which would need a child process.
@@ -404,13 +410,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn delay_of_delivery_includes_the_time_that_is_added_to_a_sync() {
+        let dir = tempfile::tempdir().unwrap();
+        let queue = QueueConfig { sync_delay: Duration::from_millis(20), ..QueueConfig::default() };
+        let workload = Workload::Ingest { records: records(), producers: 1, batch_records: 1, queue };
+        let samples = runner(dir.path()).run(workload, &[STRATALOG]).unwrap();
+        let delay = samples.iter().find(|sample| sample.metric == Metric::DeliveryP50Micros).unwrap();
+        assert!(delay.value >= 20_000.0, "{delay:?}");
+    }
+
     /// The runner itself fails if an engine returns too few or too many records.
     #[test]
     fn workloads_run_on_the_engines_that_support_them() {
         let dir = tempfile::tempdir().unwrap();
         let runner = runner(dir.path());
-        let record = |id: usize| OperationRecord::add(id.to_string()).embedding([0.5; 8]);
-        let records = (0..250).map(record).collect::<Vec<_>>().leak();
+        let records = records();
+        let tenants = QueueConfig { collections: 20, ..QueueConfig::default() };
         let engines =
             [STRATALOG, log::POSITIONED, log::SUBSCRIBED, baseline::PLAIN_FILE, baseline::OVERWRITE];
         for (workload, expected) in [
@@ -419,8 +435,11 @@ mod tests {
             (Workload::ColdStreamRead, &["stratalog", "stratalog-positioned"]),
             (Workload::DurableBatches, &["stratalog", "stratalog-subscribed", "baseline"]),
             (Workload::Queue { batch_records: 100, purge_interval: 8 }, &["stratalog"]),
-            (Workload::Ingest { records, producers: 3, batch_records: 100, collections: 1 }, &["stratalog"]),
-            (Workload::Ingest { records, producers: 3, batch_records: 10, collections: 20 }, &["stratalog"]),
+            (
+                Workload::Ingest { records, producers: 3, batch_records: 100, queue: QueueConfig::default() },
+                &["stratalog"],
+            ),
+            (Workload::Ingest { records, producers: 3, batch_records: 10, queue: tenants }, &["stratalog"]),
             (Workload::Recovery { mebibytes: 1, crash: fill }, &["stratalog", "stratalog"]),
         ] {
             let samples = runner.run(workload, &engines).unwrap();

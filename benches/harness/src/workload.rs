@@ -4,6 +4,7 @@ use std::fmt;
 
 use stratalog::ingest::OperationRecord;
 
+use crate::ingest::QueueConfig;
 use crate::recovery::{self, Cache};
 use crate::{CrashFn, CrashQueueFn};
 
@@ -23,8 +24,8 @@ pub enum Workload {
         producers: usize,
         /// Number of records per batch.
         batch_records: usize,
-        /// Number of collections.
-        collections: usize,
+        /// The number of collections, and the speed of the disk and the sink.
+        queue: QueueConfig,
     },
     /// Each producer appends one record at a time and waits for it to be synced.
     Durable {
@@ -139,9 +140,11 @@ impl Workload {
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Ingest { collections: collections @ 2.., .. } => {
-                return write!(f, "ingest-{collections}-collections");
+            Self::Ingest { queue, .. } if queue.collections > 1 => {
+                return write!(f, "ingest-{}-collections", queue.collections);
             }
+            Self::Ingest { queue, .. } if !queue.sink_delay.is_zero() => "ingest-slow-disk-and-sink",
+            Self::Ingest { queue, .. } if !queue.sync_delay.is_zero() => "ingest-slow-disk",
             Self::Ingest { producers, batch_records, .. } => {
                 return write!(f, "ingest-{producers}-by-{batch_records}");
             }

@@ -96,7 +96,7 @@ fn measure(args: &Args, records: &[OperationRecord], collections: u32) -> Result
     let ingest = Ingest::open(dir.path())?;
     let names: Vec<_> = (0..collections).map(|n| format!("tenant-{n}")).collect();
     let delays = Arc::new(Mutex::new(Vec::new()));
-    let _consumer = subscribe(&ingest, Arc::clone(&delays))?;
+    let consumer = subscribe(&ingest, Arc::clone(&delays))?;
     for name in &names {
         drop(ingest.collection(name).submit(&[OperationRecord::delete("first")])?);
     }
@@ -118,6 +118,10 @@ fn measure(args: &Args, records: &[OperationRecord], collections: u32) -> Result
     let records_per_second = count as f64 / start.elapsed().as_secs_f64();
     let memory_mebibytes = memory_mebibytes()?;
 
+    // This waits for the last advances of the cursors, and for their purges.
+    drop(consumer);
+    let is_purged = ingest.collections()?.iter().all(|info| info.status.log_offsets.is_empty());
+    ensure!(is_purged, "the consumer has left records in the log");
     ingest.close()?;
     let delays = std::mem::take(&mut *delays.lock());
     let median_millis = quantile(delays.clone(), 0.5);

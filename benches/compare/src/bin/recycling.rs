@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::Parser;
 use stratalog::ingest::OperationRecord;
-use stratalog_bench::ingest::Pipeline;
+use stratalog_bench::ingest::{Pipeline, QueueConfig};
 use stratalog_bench::log::{NO_RECYCLING, STRATALOG};
 use stratalog_compare::device::Counters;
 use stratalog_compare::{compare, interleave, sample};
@@ -34,7 +34,7 @@ struct Measurement {
 fn measure(args: &Args, records: &'static [OperationRecord], recycles: bool) -> Result<Measurement> {
     let dir = tempfile::tempdir_in(&args.dir)?;
     let engine = if recycles { STRATALOG } else { NO_RECYCLING };
-    let pipeline = Pipeline::open(&engine, dir.path(), records, 1)?;
+    let pipeline = Pipeline::open(&engine, dir.path(), records, QueueConfig::default())?;
 
     let before = Counters::read(&args.dir)?;
     let start = Instant::now();

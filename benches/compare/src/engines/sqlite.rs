@@ -21,7 +21,7 @@ pub(super) const INFO: EngineInfo = EngineInfo {
 /// The queue with a writer thread that commits all waiting changes in one transaction.
 pub(super) const GROUPED: EngineInfo = EngineInfo {
     name: "sqlite-grouped",
-    supports: |workload| matches!(workload, Workload::Ingest { producers: 2.., .. }),
+    supports: |workload| matches!(workload, Workload::Ingest { .. }),
     open_queue: Some(SqliteQueue::open_grouped),
     ..INFO
 };

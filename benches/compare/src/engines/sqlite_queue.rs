@@ -1,8 +1,8 @@
 //! A queue on SQLite with Chroma's design: a row for each record, with the vector as a blob and the metadata as JSON.
 //!
 //! The consumer reads through its own connection, so that it blocks no producer. It reads all topics in the order of the
-//! primary key, and then saves their cursors and deletes the rows in one transaction. No query needs an index on the
-//! topic, which would only slow the writes.
+//! primary key. Every [`SAVE_INTERVAL`] records, it saves their cursors and deletes the rows in one transaction. No query
+//! needs an index on the topic, which would only slow the writes.
 
 use std::collections::BTreeMap;
 use std::iter::once;
@@ -10,17 +10,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, Row, params};
 use stratalog::ingest::{Operation, OperationRecord, parse_metadata, write_metadata};
-use stratalog_bench::ingest::{Consumer, IngestQueue, collection_name};
+use stratalog_bench::ingest::{Consumer, IngestQueue, QueueConfig, collection_name};
 
 use super::sqlite::connect;
 
 /// The most records in a delivery, which is also stratalog's default.
 const MAX_BATCH_RECORDS: i64 = 1024;
+
+/// The least number of records between two saves of the cursors. A save after each delivery would compete with a lone
+/// producer for the write lock, so that the result would depend on the scheduler.
+const SAVE_INTERVAL: i64 = 100;
 
 const SCHEMA: &str = "
     CREATE TABLE queue (
@@ -47,6 +52,8 @@ pub(super) struct SqliteQueue {
 
 struct Shared {
     connection: Mutex<Connection>,
+    /// The time that is added to each commit. The syncs of a checkpoint are not delayed, which favors SQLite.
+    sync_delay: Duration,
     progress: Mutex<Progress>,
     changed: Condvar,
 }
@@ -64,15 +71,15 @@ enum Change {
         topic: String,
         rows: Vec<Encoded>,
     },
-    /// Saves the cursors of one delivery, and deletes the rows before `position`.
+    /// Saves the cursors that have moved, and deletes the rows before `position`.
     Acknowledge {
         cursors: BTreeMap<String, i64>,
         position: i64,
     },
 }
 
-/// A change, and the channel that reports its commit.
-type Request = (Change, SyncSender<()>);
+/// A change, and the channel that receives the result of [`apply`] after the commit.
+type Request = (Change, SyncSender<i64>);
 
 #[derive(Clone)]
 enum Writer {
@@ -83,10 +90,10 @@ enum Writer {
 }
 
 impl Writer {
-    /// Blocks until `change` is durable.
-    fn write(&self, change: Change) -> Result<()> {
+    /// Blocks until `change` is durable, and returns the result of [`apply`].
+    fn write(&self, change: Change) -> Result<i64> {
         match self {
-            Self::Direct(shared) => shared.commit([change]),
+            Self::Direct(shared) => Ok(shared.commit([change])?[0]),
             Self::Grouped(requests) => {
                 let (reply, committed) = mpsc::sync_channel(1);
                 ensure!(requests.send((change, reply)).is_ok(), "the writer has failed");
@@ -97,28 +104,32 @@ impl Writer {
 }
 
 impl SqliteQueue {
-    pub(super) fn open(dir: &Path, _collections: usize, consumer: Consumer) -> Result<Box<dyn IngestQueue>> {
-        let shared = Shared::create(dir)?;
+    pub(super) fn open(
+        dir: &Path,
+        config: QueueConfig,
+        consumer: Arc<Consumer>,
+    ) -> Result<Box<dyn IngestQueue>> {
+        let shared = Shared::create(dir, config.sync_delay)?;
         let writer = Writer::Direct(Arc::clone(&shared));
         Self { shared, writer, threads: Vec::new() }.start_consumer(dir, consumer)
     }
 
     pub(super) fn open_grouped(
         dir: &Path,
-        _collections: usize,
-        consumer: Consumer,
+        config: QueueConfig,
+        consumer: Arc<Consumer>,
     ) -> Result<Box<dyn IngestQueue>> {
         let (sender, requests) = mpsc::channel();
-        let mut queue =
-            Self { shared: Shared::create(dir)?, writer: Writer::Grouped(sender), threads: Vec::new() };
+        let shared = Shared::create(dir, config.sync_delay)?;
+        let mut queue = Self { shared, writer: Writer::Grouped(sender), threads: Vec::new() };
         queue.spawn(move |shared| shared.commit_groups(&requests))?;
         queue.start_consumer(dir, consumer)
     }
 
-    fn start_consumer(mut self, dir: &Path, consumer: Consumer) -> Result<Box<dyn IngestQueue>> {
+    fn start_consumer(mut self, dir: &Path, consumer: Arc<Consumer>) -> Result<Box<dyn IngestQueue>> {
         let reader = connect(dir, true)?;
         let writer = self.writer.clone();
-        self.spawn(move |shared| shared.consume(&reader, &writer, consumer))?;
+        self.spawn(move |shared| shared.consume(&reader, &writer, &consumer))?;
         Ok(Box::new(self))
     }
 
@@ -135,10 +146,10 @@ impl SqliteQueue {
 }
 
 impl IngestQueue for SqliteQueue {
-    fn submit(&self, collection: usize, records: &'static [OperationRecord]) -> Result<()> {
+    fn submit(&self, collection: usize, records: &'static [OperationRecord]) -> Result<u64> {
         // Producers encode in parallel, so that the only writer does as little as possible.
         let rows = records.iter().map(encode).collect::<Result<_>>()?;
-        self.writer.write(Change::Submit { topic: collection_name(collection), rows })
+        Ok(self.writer.write(Change::Submit { topic: collection_name(collection), rows })?.try_into()?)
     }
 
     fn drain(&self) -> Result<()> {
@@ -162,24 +173,28 @@ impl IngestQueue for SqliteQueue {
 }
 
 impl Shared {
-    fn create(dir: &Path) -> Result<Arc<Self>> {
+    fn create(dir: &Path, sync_delay: Duration) -> Result<Arc<Self>> {
         let connection = connect(dir, true)?;
         connection.execute_batch(SCHEMA)?;
         Ok(Arc::new(Self {
             connection: Mutex::new(connection),
+            sync_delay,
             progress: Mutex::default(),
             changed: Condvar::new(),
         }))
     }
 
-    fn commit(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+    /// Commits one transaction, and returns the result of [`apply`] for each change.
+    fn commit(&self, changes: impl IntoIterator<Item = Change>) -> Result<Vec<i64>> {
         let mut connection = self.connection.lock();
         let transaction = connection.transaction()?;
-        changes.into_iter().try_for_each(|change| apply(&transaction, change))?;
+        let last_rows =
+            changes.into_iter().map(|change| apply(&transaction, change)).collect::<Result<_>>()?;
+        thread::sleep(self.sync_delay);
         transaction.commit()?;
         // Cursors have no row IDs, so this is the last row of the queue.
         self.update(|progress| progress.submitted = connection.last_insert_rowid());
-        Ok(())
+        Ok(last_rows)
     }
 
     fn commit_groups(&self, requests: &Receiver<Request>) -> Result<()> {
@@ -190,8 +205,8 @@ impl Shared {
                 replies.push(reply);
                 change
             });
-            self.commit(changes)?;
-            replies.drain(..).try_for_each(|reply| reply.send(()))?;
+            let last_rows = self.commit(changes)?;
+            replies.drain(..).zip(last_rows).try_for_each(|(reply, last_row)| reply.send(last_row))?;
         }
         Ok(())
     }
@@ -210,29 +225,34 @@ impl Shared {
         (!progress.is_stopped).then_some(progress.consumed)
     }
 
-    fn consume(&self, reader: &Connection, writer: &Writer, consumer: Consumer) -> Result<()> {
+    fn consume(&self, reader: &Connection, writer: &Writer, consumer: &Consumer) -> Result<()> {
         let mut select = reader.prepare(SELECT)?;
+        let mut cursors = BTreeMap::new();
+        let mut saved = 0;
         while let Some(mut position) = self.wait_for_records() {
-            let mut cursors = BTreeMap::new();
-            let mut rows = select.query([position, MAX_BATCH_RECORDS])?;
-            while let Some(row) = rows.next()? {
+            let records = select.query_and_then([position, MAX_BATCH_RECORDS], |row| {
                 position = row.get(0)?;
-                consumer(decode(row)?);
                 let topic = row.get_ref(6)?.as_str()?;
                 if let Some(cursor) = cursors.get_mut(topic) {
                     *cursor = position;
                 } else {
                     cursors.insert(topic.to_owned(), position);
                 }
+                Ok((position.try_into()?, decode(row)?))
+            })?;
+            consumer.receive(records)?;
+            if position - saved >= SAVE_INTERVAL {
+                writer.write(Change::Acknowledge { cursors: std::mem::take(&mut cursors), position })?;
+                saved = position;
             }
-            writer.write(Change::Acknowledge { cursors, position })?;
             self.update(|progress| progress.consumed = position);
         }
         Ok(())
     }
 }
 
-fn apply(connection: &Connection, change: Change) -> Result<()> {
+/// Applies a change, and returns the sequence number of the queue's last row.
+fn apply(connection: &Connection, change: Change) -> Result<i64> {
     match change {
         Change::Submit { topic, rows } => {
             let mut insert = connection.prepare_cached(INSERT)?;
@@ -249,7 +269,7 @@ fn apply(connection: &Connection, change: Change) -> Result<()> {
             connection.prepare_cached(DELETE)?.execute([position])?;
         }
     }
-    Ok(())
+    Ok(connection.last_insert_rowid())
 }
 
 /// A record, with the columns that it does not have in their stored form.
