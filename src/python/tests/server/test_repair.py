@@ -27,6 +27,8 @@ from ..store.test_repair import CASES, IDS, VECTORS, check, damage, populate
 from ..store.workload import FULL_SIZE, predict
 from .test_failures import CLIENTS, workload
 
+pytestmark = pytest.mark.long
+
 DEFAULTS = {"linger": 0.5, "max_lag": 0.3}
 
 

@@ -24,6 +24,8 @@ from ..conftest import wait_until
 from .conftest import TIMEOUT, connect, persistent, size, state_of, store_of
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
+pytestmark = pytest.mark.long
+
 IDS = list(map(str, range(300)))
 VECTORS = np.random.default_rng(0).random((len(IDS), 8)) + np.array([[[0]], [[0.002]]])
 """Two versions that are close, because moving a vector far can make it unreachable in Chroma's index."""

@@ -128,15 +128,15 @@ fn headers_without_a_token_take_little_memory_at_full_size() {
 }
 
 #[test]
-#[ignore = "has no short form; run by .ci/run"]
-fn headers_on_the_port_for_chroma_take_little_memory_at_full_size() {
+#[ignore = "slow; run by .ci/run extended"]
+fn headers_on_the_port_for_chroma_take_little_memory_exhaustive() {
     assert_flood_is_bounded(Port::Chroma, 48, |stream| call_with_many_headers(WATCH, stream));
 }
 
 /// This port authorizes any call, so the connections do not remain anonymous.
 #[test]
-#[ignore = "has no short form; run by .ci/run"]
-fn headers_of_authorized_calls_take_little_memory_at_full_size() {
+#[ignore = "slow; run by .ci/run extended"]
+fn headers_of_authorized_calls_take_little_memory_exhaustive() {
     assert_flood_is_bounded(Port::Chroma, 48, |stream| {
         call_with_many_headers("/chroma.LogService/ScoutLogs", stream)
     });
