@@ -90,6 +90,20 @@ fn invalid_witness_file_is_ignored() {
 }
 
 #[test]
+fn follower_sees_a_batch_that_leaves_no_room_for_a_witness_frame() {
+    let storage = ClockedStorage::at(0);
+    let log = testkit::open(&manual_options().segment_bytes(1 << 20).checkpoint_bytes(1 << 30), &storage);
+    log.stream(stream(0)).append(["small"]).unwrap();
+    let follower = options().open_storage_read_only(Arc::new(storage.clone())).unwrap();
+    // The segment of an oversized batch ends with that batch.
+    log.stream(stream(0)).append([vec![7; 2 << 20]]).unwrap();
+    storage.advance(TEN_SECONDS);
+    log.run_maintenance().unwrap();
+    follower.refresh().unwrap();
+    assert_eq!(follower.committed(), log.committed());
+}
+
+#[test]
 fn only_durable_records_are_witnessed() {
     let storage = ClockedStorage::at(0);
     let log = testkit::open(&manual_options().durability(Durability::Buffered(None)), &storage);

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{self, Checkpoint};
 use crate::format::witness::{WITNESS_BYTES, WitnessFile};
+use crate::ids::LogId;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::options::ReadMode;
 use crate::segment::names;
@@ -63,15 +64,18 @@ pub(crate) fn load_newest(
     Ok(load(storage, mode, listing, BadBlocks::Fail)?.newest)
 }
 
-/// Returns the highest SeqId that a checkpoint proves durable, if it is greater than `known_durable`.
+/// Returns the highest SeqId that a checkpoint or the witness file proves durable, if it is greater than
+/// `known_durable`.
 ///
 /// A checkpoint is read in full only if its header claims a SeqId above `known_durable`.
 pub(crate) fn durable_after(
     storage: &dyn Storage,
     mode: ReadMode,
+    log_id: Option<LogId>,
     known_durable: u64,
 ) -> Result<Option<u64>> {
-    let mut durable = None;
+    let witness = read_witness(storage)?.filter(|witness| Some(witness.log_id) == log_id);
+    let mut durable = witness.map(|witness| witness.durable_upto).filter(|seq| *seq > known_durable);
     for name in names::CHECKPOINTS {
         if peek(storage, name)?.is_none_or(|(_, next_seq)| next_seq.saturating_sub(1) <= known_durable) {
             continue;
