@@ -241,6 +241,6 @@ impl Fences {
 }
 
 /// Returns whether an ID was [derived from a name](StreamId::named). Chroma's IDs are random.
-fn is_named(id: StreamId) -> bool {
+pub(super) fn is_named(id: StreamId) -> bool {
     Uuid::from_bytes(*id.as_bytes()).get_version() == Some(Version::Sha1)
 }

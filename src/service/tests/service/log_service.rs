@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use stratalog::LogOffset;
+use stratalog::{LogOffset, StreamId};
 use stratalog_service::chroma::purge_from_cache_request::EntryToEvict;
 use stratalog_service::chroma::scrub_log_request::LogToScrub;
 use stratalog_service::chroma::update_metadata_value::Value;
@@ -301,6 +301,16 @@ async fn fork_starts_at_compaction_offset() {
     assert_eq!(service.push(&target, 2).await.unwrap().first_inserted_record_offset, Some(11));
     assert_eq!((service.scout(&source).await.0, service.scout(&target).await.0), (12, 13));
     assert_rejected(service.fork(&source, &target).await, Code::AlreadyExists, &target);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fork_cannot_take_over_a_named_collection() {
+    let mut service = TestServer::start().await;
+    let source = new_id();
+    service.push(&source, 1).await.unwrap();
+    let target = StreamId::named("orders").to_string();
+    assert_rejected(service.fork(&source, &target).await, Code::InvalidArgument, "derived from a name");
     service.shutdown().await;
 }
 

@@ -13,6 +13,7 @@ use crate::chroma::{
     Cmek, ForkLogsRequest, ForkLogsResponse, OperationRecord, PushLogsCondition, PushLogsRequest,
     PushLogsResponse,
 };
+use crate::cluster::fence::is_named;
 use crate::cluster::markers::View;
 use crate::cluster::{Cluster, status};
 use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
@@ -94,6 +95,12 @@ fn submit(cluster: &Cluster, view: &View, request: PushLogsRequest) -> RpcResult
 pub(super) async fn fork(cluster: &Arc<Cluster>, request: ForkLogsRequest) -> RpcResult<ForkLogsResponse> {
     let source = parse_collection(&request.source_collection_id)?;
     let target = parse_collection(&request.target_collection_id)?;
+    // The system database does not know the target yet, so it cannot confirm that the ID is Chroma's.
+    if is_named(target) {
+        return Err(invalid_argument(format!(
+            "the fork's ID {target} is derived from a name; use a random UUID"
+        )));
+    }
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
     // The fork must start no later than the current position. A failure matters only if the source is unchecked.
