@@ -40,6 +40,29 @@ fn with_two_handles(test: impl Fn(&Ingest, &Ingest)) {
 }
 
 #[test]
+fn collection_resumes_after_another_process_has_removed_its_cursor() {
+    with_two_handles(|consumer, other| {
+        let (tx, rx) = mpsc::channel();
+        let all =
+            consumer.subscribe_all(Start::cursor("c"), move |_, entries| Ok(tx.send(entries[0].seq_id)?));
+        let all = all.unwrap();
+        let first = append(consumer, "a");
+        assert!(all.wait_for("a", first, TIMEOUT).unwrap());
+        assert!(other.collection("a").cursor("c").remove().unwrap());
+        let second = append(consumer, "a");
+        let error = all.wait_for("a", second, TIMEOUT).unwrap_err();
+        assert!(matches!(error, Error::Log(LogError::CursorReset { .. })), "{error}");
+
+        let cursor = consumer.collection("a").cursor("c");
+        cursor.remove().unwrap();
+        cursor.advance(first).unwrap();
+        for expected in [first, second] {
+            assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), expected);
+        }
+    });
+}
+
+#[test]
 fn name_returns_after_another_process_deletes_the_collection() {
     with_two_handles(|writer, other| {
         let notes = writer.collection("notes");
