@@ -83,7 +83,7 @@ pub(crate) fn check_spelling(log: &Ingest, name: &StreamName) -> Result<(), CliE
     Ok(())
 }
 
-/// Refuses to advance or drop a cursor with which Chroma protects records that exist nowhere else.
+/// Refuses to advance or drop a cursor that protects records which Chroma may still need.
 pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -> ingest::Result<()> {
     let message = match cursor {
         "compaction" if log.collection(name).attribute(CHROMA_OWNER)?.is_some() => {

@@ -97,8 +97,8 @@ impl State {
 
     /// Waits until the committed records up to `seq_id` are durable.
     ///
-    /// Only the acknowledgement of an append may precede a sync. A client may store any other position that it
-    /// is told, which a power loss must not take back.
+    /// Only errors and the acknowledgement of an append may precede a sync. A client may store any other position
+    /// that it is told, which a power loss must not take back.
     pub(crate) async fn sync_through(self: &Arc<Self>, seq_id: SeqId) -> RpcResult<()> {
         if self.ingest.log().is_none_or(|log| log.durable() >= seq_id.min(log.committed())) {
             return Ok(());

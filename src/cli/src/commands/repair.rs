@@ -19,7 +19,7 @@ use crate::{collection, progress};
 /// Copy everything that is intact in a corrupt log to a new directory, and report what was lost.
 ///
 /// The corrupt log is never changed, but its writer must be stopped. Records keep their SeqIds and log
-/// offsets. On the same file system, only the damaged segments need space. The repair warns if deleted or
+/// offsets. On the same file system, most intact segments need no space. The repair warns if deleted or
 /// purged records may have become readable again. If it is killed, empty the destination and start again.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

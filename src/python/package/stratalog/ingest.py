@@ -39,7 +39,8 @@ class ClientOptions(CommonOptions, total=False):
     deadline: float | None
     """The time limit for a call in seconds, including retries. Defaults to 30.
 
-    With ``None``, every call waits out an outage, and batches are stored once each and in order."""
+    With ``None``, calls wait out an outage, and each collection's batches are stored once and in order. A
+    batch that is unanswered for a day raises ``OutcomeUnknownError``."""
     token: str
     """The service's bearer token."""
     root_certificate: bytes
@@ -146,7 +147,7 @@ class Collection(BaseStream):
         """Append records as one atomic batch and return their SeqIds.
 
         When this returns, the records are on disk (with the default durability) and the collection's inline
-        subscriptions have been called.
+        subscriptions have been called, except those that are retrying a batch.
 
         Args:
             records: The operations to store. Records that were read from a log are copied exactly.
@@ -304,13 +305,13 @@ class Collection(BaseStream):
             dead_letter: If set, ``PermanentError`` or reaching ``max_attempts`` splits the batch until a single
                 record fails. This function receives that record and the error message, and delivery continues
                 after it.
-            **options: ``inline=True`` runs the callback before ``append`` returns. ``advance_cursor=False``
-                leaves the ``start`` cursor to a consumer that saves its work later. ``purge=True`` purges
-                what all cursors have consumed. ``allow_unsynced=True`` skips the sync that otherwise precedes
-                a delivery under buffered ``durability``; use it only if the consumer can undo its work.
-                The others are ``id``, ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and
-                ``initial_backoff`` and ``max_backoff`` in seconds. ``linger`` is how many seconds a partial
-                batch waits to fill.
+            **options: ``inline=True`` runs the callback before ``append`` returns, unless a batch is being
+                retried. ``advance_cursor=False`` leaves the ``start`` cursor to a consumer that saves its
+                work later. ``purge=True`` purges what all cursors have consumed. ``allow_unsynced=True``
+                skips the sync that otherwise precedes a delivery under buffered ``durability``; use it only
+                if the consumer can undo its work. The others are ``id``, ``max_batch_records``,
+                ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and ``max_backoff`` in seconds.
+                ``linger`` is how many seconds a partial batch waits to fill.
 
         Raises:
             InvalidArgumentError: ``consume`` is a coroutine or generator function.

@@ -37,7 +37,7 @@ pub struct SegmentHeader {
     pub log_id: LogId,
     /// The SeqId of the first record that this segment may hold.
     pub base: u64,
-    /// The highest SeqId that was durable before this segment was renamed into place.
+    /// Every SeqId up to this one was durable when this segment was renamed into place.
     pub durable_upto: u64,
     pub created_micros: i64,
     /// A random seed for frame checksums, which changes whenever the file is reused.

@@ -57,8 +57,8 @@ pub enum Delivery {
     Threaded,
     /// Runs the callback before [`append`](crate::Stream::append) returns, so producers can read their own
     /// writes. A failed callback does not fail the append, and later appends do not wait for it until it has
-    /// succeeded again. Retries and the batches of [`Stream::submit`](crate::Stream::submit) are delivered by
-    /// a worker.
+    /// succeeded again. Retries and the batches of [`Stream::submit`](crate::Stream::submit) and `append_async`
+    /// are delivered by a worker.
     ///
     /// The inline callbacks of a stream run sequentially, so one that blocks delays the rest. An append from
     /// a callback does not wait for those that are already running.

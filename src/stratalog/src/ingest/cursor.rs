@@ -73,7 +73,7 @@ impl CollectionCursor {
     /// Durably moves the cursor back to a SeqId.
     ///
     /// A consumer that is already running fails with [`CursorReset`](crate::Error::CursorReset) at its next
-    /// advance.
+    /// advance. [`subscribe_all`](super::Ingest::subscribe_all) follows the rollback instead.
     ///
     /// # Errors
     /// Returns [`CursorNotFound`](crate::Error::CursorNotFound) if the cursor does not exist,

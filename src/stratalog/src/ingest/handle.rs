@@ -371,6 +371,9 @@ impl Ingest {
 
     /// Returns the sequence number of a producer's last batch, or `None` if it is unknown or has expired.
     ///
+    /// On a remote backend, a batch whose outcome is unknown may still commit after this call. Send such a batch again
+    /// only with the same producer and sequence number.
+    ///
     /// Fails with [`SequenceGap`](crate::Error::SequenceGap) if a repair may have lost some of its batches.
     pub fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
         Ok(self.admin().last_batch(producer)?.map(|(sequence, _)| sequence))

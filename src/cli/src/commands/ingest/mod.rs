@@ -60,7 +60,7 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 /// a line is invalid, neither its batch nor any later batch is written. Ctrl-C and SIGTERM commit the lines
 /// read so far and close the log.
 ///
-/// Every run appends its whole input, and prints a load ID when it starts. To continue an interrupted run,
+/// A new run appends its whole input, and prints a load ID when it starts. To continue an interrupted run,
 /// give the same input and pass that ID to --load-id.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

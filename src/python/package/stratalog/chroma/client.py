@@ -239,7 +239,8 @@ class PersistentClient(Client):
         Queries that are already running finish first, even after the timeout.
 
         Raises:
-            RejectedError: Chroma has rejected writes since the last report. The client is closed regardless.
+            RejectedError: This process owns the directory, and Chroma has rejected writes since the last
+                report. The client is closed regardless.
         """
         if timeout is not None:
             check_number("timeout", timeout)

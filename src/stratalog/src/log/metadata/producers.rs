@@ -1,6 +1,6 @@
 //! Tracks the last batch of each producer, which makes retries idempotent.
 //!
-//! Producers are never evicted automatically, because an evicted producer cannot continue.
+//! The log never evicts a producer by itself, because an evicted producer cannot continue.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -23,7 +23,7 @@
 //! 5. **Complete.** The leader steps down and completes the group's tickets, which wakes the waiters.
 //!
 //! There is at most one leader, so at most two groups exist: one being written and one being staged. If no
-//! sync is required and the log is idle, a blocking append skips the group and [writes
+//! sync is required and the log is idle, a blocking append usually skips the group and [writes
 //! directly](Appender::write_direct).
 //!
 //! # Choosing the leader

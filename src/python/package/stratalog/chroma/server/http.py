@@ -31,7 +31,7 @@ class Call(NamedTuple):
     headers: dict[str, str]
     body: bytes = b""
     deadline: float = math.inf
-    """The monotonic time after which the request must not start to change anything."""
+    """The monotonic time after which the request must not start to write records or set up a collection."""
 
     @property
     def content_type(self) -> dict[str, str]:
