@@ -11,6 +11,7 @@ from threading import Event
 
 import chromadb
 import httpx
+import pytest
 from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.store import child
 from stratalog.chroma.store.child import Child
@@ -19,6 +20,8 @@ from ..conftest import wait_until
 from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled
 from ..store.workload import FULL_SIZE, contents, execute, operations, predict
 from .conftest import COLLECTIONS
+
+pytestmark = pytest.mark.long
 
 CLIENTS = 8
 

@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from random import Random
 from unittest.mock import Mock
 
+import pytest
 from stratalog.chroma import messages
 from stratalog.chroma.server import connection
 from stratalog.chroma.store import child
@@ -16,6 +17,8 @@ from stratalog.chroma.store.catalog import Entry
 from ..conftest import wait_until
 from ..store.conftest import PROCESSES, TIMEOUT
 from .conftest import COLLECTIONS
+
+pytestmark = pytest.mark.long
 
 GET = b"GET /healthz HTTP/1.1\r\nhost: h\r\n\r\n"
 WITH_TOKEN = GET.replace(b"host", b"x-chroma-token: hunter2\r\nhost")

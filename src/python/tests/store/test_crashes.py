@@ -22,6 +22,8 @@ from ..conftest import wait_until
 from .conftest import PROCESSES, TIMEOUT, connect, die, persistent, refilled, store_of, unapplied
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
+pytestmark = pytest.mark.long
+
 SAVES_OFTEN = {"hnsw": {"sync_threshold": 7}}
 
 

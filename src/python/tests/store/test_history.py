@@ -20,6 +20,8 @@ from .conftest import TIMEOUT, connect, fail, refilled, size, store_of, unapplie
 from .test_crashes import die_after
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
+pytestmark = pytest.mark.long
+
 WEEK = 7 * 24 * 3600
 
 

@@ -33,6 +33,8 @@ from .conftest import PROCESSES, TIMEOUT, connect, die, kill, refilled, store_of
 from .test_differential import Lengths
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
+pytestmark = pytest.mark.long
+
 
 def own(data, prepare, ready, stop):
     with connect(data) as client:
