@@ -271,7 +271,7 @@ class BaseLog:
         """Open the log in ``directory``, creating or recovering it if necessary.
 
         Only one process can write at a time. Others can pass ``read_only=True`` to see durable records,
-        which become visible up to 100 ms after they are acknowledged.
+        usually within 100 ms. A batch that fills its segment can take several seconds if no write follows it.
 
         Raises:
             LockedError: The log is already open for writing.

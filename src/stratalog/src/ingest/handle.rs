@@ -191,8 +191,9 @@ impl Ingest {
     ///
     /// If someone else moves the cursor of a collection, delivery continues from the new position. The subscription
     /// checks for this before each call of `consume`, so an idle collection needs another record. A
-    /// collection stops if retention has purged past its cursor. If the cursor is removed from under a subscription, the
-    /// collection fails with [`LogError::CursorReset`] until the cursor exists again.
+    /// collection stops if retention has purged past its cursor. A collection without a cursor starts at its oldest
+    /// record. If the cursor is removed after this call has delivered from the collection, however, the collection fails with
+    /// [`LogError::CursorReset`] until the cursor exists again.
     ///
     /// Once this has returned, the cursor holds back purges in every stream of the log, even in one that is created while
     /// no consumer is running. **It does so until [`retire_cursor`](Self::retire_cursor) is called.**
