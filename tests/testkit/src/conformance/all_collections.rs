@@ -211,7 +211,9 @@ pub(super) fn callback_gets_the_names_of_collections_that_come_and_go(ingest: &C
         let name = NAMES[thread as usize % NAMES.len()];
         for _ in 0..sized(10, 40) {
             shared.delete_log(name).unwrap();
-            append(shared, name, 1).unwrap();
+            // If the response is lost, another thread's deletion can remove the batch before the retry finds it.
+            let result = append(shared, name, 1);
+            assert!(matches!(result, Ok(_) | Err(Error::OutcomeUnknown { .. })), "{result:?}");
         }
     });
     assert!(ingest.collections()?.iter().all(|info| info.name.is_some()));
