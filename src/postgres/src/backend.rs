@@ -7,7 +7,7 @@ use std::time::Duration;
 use stratalog::backend::{
     AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
     CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, Peek, ReadFrom,
-    check_deletable,
+    check_deletable, log_wide_cursor_error,
 };
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Ingest, IngestStatus, PendingSubmit, Result,
@@ -247,6 +247,18 @@ impl PostgresBackend {
             }
         });
     }
+
+    /// Refuses to remove a log-wide cursor from an existing collection.
+    fn check_removable(&self, id: StreamId, name: &str) -> Result<()> {
+        let has_cursor = |id| self.cursor_state(id, name).map(|state| state.cursor.is_some());
+        if id != StreamId::ALL && has_cursor(StreamId::ALL)? && has_cursor(id)? {
+            let status = self.collection(id)?;
+            if status.last_deleted.next() < status.log_offsets.end {
+                return Err(log_wide_cursor_error(name).into());
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Backend for PostgresBackend {
@@ -368,7 +380,10 @@ impl Backend for PostgresBackend {
         let (sql, position) = match update {
             CursorUpdate::Advance(to) => (ADVANCE_CURSOR, Some(to)),
             CursorUpdate::Rollback(to) => (ROLLBACK_CURSOR, Some(to)),
-            CursorUpdate::Drop => (DELETE_CURSOR, None),
+            CursorUpdate::Drop => {
+                self.check_removable(stream, name)?;
+                (DELETE_CURSOR, None)
+            }
         };
         let mut params = params![uuid(stream), name.as_bytes().to_vec(), to_bigint(generation)];
         if let Some(position) = position {

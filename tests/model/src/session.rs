@@ -66,17 +66,7 @@ impl<'a> SessionRunner<'a> {
             Op::Wait => self.settle_pending(run, true)?,
             Op::Advance { stream, name, to } => self.advance(run, stream, name, to)?,
             Op::Rollback { stream, name, to } => self.rollback(run, stream, name, to)?,
-            Op::DropCursor { stream, name } => {
-                let exists = run.history.live.cursors.contains_key(&(stream, name));
-                let dropped = self.with_handle(|handle| handle.drop_cursor(stream, cursor_name(name)));
-                let step = exists.then_some(Step::DropCursor { stream, name });
-                if let Some(dropped) = self.record_control(run, dropped, step)?
-                    && dropped != exists
-                {
-                    let expected = format!("drop_cursor to return {exists}");
-                    return Err(Violation::new("P6", expected, format!("{dropped}")));
-                }
-            }
+            Op::DropCursor { stream, name } => self.drop_cursor(run, stream, name)?,
             Op::CreateLogWide { name } => self.create_cursor(run, LOG_WIDE, name)?,
             Op::OpenCursor { stream, name } => self.create_cursor(run, stream, name)?,
             Op::Retire { name } => self.retire(run, name)?,
@@ -278,6 +268,27 @@ impl<'a> SessionRunner<'a> {
         let cursor = self.with_handle(|handle| handle.open_cursor(stream, cursor_name(name)));
         let cursor = self.record_control(run, cursor, Some(Step::Cursor { stream, name, to }))?;
         check_offset(cursor.map(|cursor| cursor.log_offset.0), to)
+    }
+
+    /// Removes a cursor, or checks that the log refuses because the cursor is log-wide.
+    fn drop_cursor(&mut self, run: &mut Run<'_>, stream: u64, name: u64) -> CheckResult {
+        let exists = run.history.live.cursors.contains_key(&(stream, name));
+        if exists && run.history.live.cursors.contains_key(&(LOG_WIDE, name)) {
+            // A pending batch may create the stream.
+            self.settle_pending(run, true)?;
+            let contents = run.history.live.stream(stream);
+            if contents.last_offset() > 0 && !contents.is_deleted {
+                let result = self.with_handle(|handle| handle.drop_cursor(stream, cursor_name(name)));
+                return self.expect_rejected(run, result.map(drop), "the removal of a log-wide cursor");
+            }
+        }
+        let dropped = self.with_handle(|handle| handle.drop_cursor(stream, cursor_name(name)));
+        match self.record_control(run, dropped, exists.then_some(Step::DropCursor { stream, name }))? {
+            Some(dropped) if dropped != exists => {
+                Err(Violation::new("P6", format!("drop_cursor to return {exists}"), dropped.to_string()))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Retires a cursor. That takes a commit for each stream, so a fault can leave it in some of them.

@@ -5,13 +5,13 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::json;
 use stratalog::ingest::{self, Ingest};
-use stratalog::{Cursor, Error, SeqId, StreamId, StreamName};
+use stratalog::{Cursor, Error, ErrorKind, SeqId, StreamId, StreamName};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity, table};
 use crate::log_directory;
-use crate::output::{self, Output};
+use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
 
@@ -186,18 +186,20 @@ fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -
     collection::check_not_chromas(&log, stream, name)?;
     let is_log_wide =
         stream.id() != StreamId::ALL && log.collection(StreamId::ALL).cursor(name).get()?.is_some();
-    let existed = log.collection(stream).cursor(name).remove()?;
+    let removal = log.collection(stream).cursor(name).remove();
     log.close()?;
-    if is_log_wide {
-        let message =
-            format!("cursor {name:?} is log-wide, so it still holds back the purges of collection {stream}");
-        let advice = "if its consumer is gone for good, use `cursors --retire`";
-        if !existed {
-            return Err(CliError::failed(message).help(advice));
-        }
-        output::note(format_args!("{message}; {advice}"));
+    if is_log_wide
+        && matches!(
+            removal.as_ref().map_err(ingest::Error::kind),
+            Ok(false) | Err(ErrorKind::InvalidArgument)
+        )
+    {
+        let message = format!("cursor {name:?} is log-wide, so it cannot be dropped from one collection");
+        return Err(
+            CliError::failed(message).help("if its consumer is gone for good, use `cursors --retire`")
+        );
     }
-    if !existed {
+    if !removal? {
         let message = format!("stream {stream} has no cursor {name:?}");
         return Err(CliError::failed(message).suggest("cursors", "lists the cursors of the log"));
     }

@@ -351,13 +351,11 @@ fn advice_about_a_log_wide_cursor_is_to_retire_it() {
     for advice in ["--retire", "retire_cursor"] {
         run(&format!("purge --dir {dir} --collection x --to 4")).fails_with(1, advice);
     }
-    // Dropping the collection's own cursor succeeds, but the log-wide one takes its place.
-    for (name, is_log_wide) in [("indexer", true), ("audit", false)] {
+    for name in ["indexer", "audit"] {
         cursors(&format!("--advance {name} --to 4")).success();
-        let output = cursors(&format!("--drop {name}"));
-        assert_eq!(output.stderr.contains("--retire"), is_log_wide, "{}", output.stderr);
-        output.success();
     }
+    cursors("--drop indexer").fails_with(1, "--retire");
+    cursors("--drop audit").success();
 }
 
 #[test]

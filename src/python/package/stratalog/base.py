@@ -162,7 +162,9 @@ class StreamCursor:
     def remove(self) -> bool:
         """Remove the cursor so that it no longer blocks purging, and return whether it existed.
 
-        A log-wide cursor of the same name still blocks it, until that is removed with ``retire_cursor``.
+        Raises:
+            InvalidArgumentError: The cursor belongs to ``subscribe_all``, which would lose its position in
+                the collection. Remove such a cursor with ``retire_cursor``.
         """
         return self._store.drop_cursor(self._stream, self.name)
 

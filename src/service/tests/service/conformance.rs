@@ -65,6 +65,10 @@ impl Backend for Remote {
         !is_postgres()
     }
 
+    fn loses_responses(&self) -> bool {
+        !is_postgres()
+    }
+
     fn timeout(&self) -> Duration {
         3 * TIMEOUT
     }

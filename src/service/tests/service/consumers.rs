@@ -8,7 +8,9 @@ use std::time::Duration;
 use std::{env, thread};
 
 use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Subscriptions};
-use stratalog::{Error as LogError, Options, Retention, Start, SubscribeOptions, SubscriptionState};
+use stratalog::{
+    Error as LogError, ErrorKind, Options, Retention, Start, SubscribeOptions, SubscriptionState,
+};
 use stratalog_client::ClientOptions;
 use stratalog_service::v1::SubmitRequest;
 use testkit::wrapped::Gate;
@@ -40,7 +42,7 @@ fn with_two_handles(test: impl Fn(&Ingest, &Ingest)) {
 }
 
 #[test]
-fn collection_resumes_after_another_process_has_removed_its_cursor() {
+fn another_process_cannot_remove_the_cursor_of_one_collection() {
     with_two_handles(|consumer, other| {
         let (tx, rx) = mpsc::channel();
         let all =
@@ -48,14 +50,9 @@ fn collection_resumes_after_another_process_has_removed_its_cursor() {
         let all = all.unwrap();
         let first = append(consumer, "a");
         assert!(all.wait_for("a", first, TIMEOUT).unwrap());
-        assert!(other.collection("a").cursor("c").remove().unwrap());
+        let error = other.collection("a").cursor("c").remove().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
         let second = append(consumer, "a");
-        let error = all.wait_for("a", second, TIMEOUT).unwrap_err();
-        assert!(matches!(error, Error::Log(LogError::CursorReset { .. })), "{error}");
-
-        let cursor = consumer.collection("a").cursor("c");
-        cursor.remove().unwrap();
-        cursor.advance(first).unwrap();
         for expected in [first, second] {
             assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), expected);
         }

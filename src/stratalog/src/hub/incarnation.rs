@@ -29,7 +29,7 @@ impl Incarnation {
     }
 
     /// Returns whether the stream is known to have had a record. Non-blocking.
-    pub(crate) fn has_had_records(self, feed: &dyn Feed) -> bool {
+    pub(super) fn has_had_records(self, feed: &dyn Feed) -> bool {
         feed.newest(self.stream).is_some_and(|(_, newest)| newest > self.last_deleted)
     }
 
@@ -40,7 +40,7 @@ impl Incarnation {
     }
 
     /// Replaces an error that is only the consequence of a deletion.
-    pub(crate) fn explain(self, feed: &dyn Feed, error: Error) -> Error {
+    pub(super) fn explain(self, feed: &dyn Feed, error: Error) -> Error {
         if !matches!(error, Error::Purged { .. } | Error::CursorReset { .. }) {
             return error;
         }

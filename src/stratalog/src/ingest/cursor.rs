@@ -85,11 +85,12 @@ impl CollectionCursor {
 
     /// Removes the cursor and returns whether it existed.
     ///
-    /// A [log-wide cursor](crate::StreamId::ALL) of the same name still blocks the collection's purges, until it is
-    /// removed with [`retire_cursor`](crate::ingest::Ingest::retire_cursor).
+    /// # Errors
+    /// Returns [`Invalid`](crate::Error::Invalid) if the cursor belongs to
+    /// [`subscribe_all`](super::Ingest::subscribe_all), which would lose its position in the collection. Remove such
+    /// a cursor with [`retire_cursor`](super::Ingest::retire_cursor).
     pub fn remove(&self) -> Result<bool> {
-        self.lease.lock().take();
-        Ok(self.claim()?.remove()?)
+        Ok(self.claim()?.remove(&self.lease)?)
     }
 
     /// Counts the records after the cursor, or all unpurged records if it does not exist.

@@ -192,8 +192,7 @@ impl Ingest {
     /// If someone else moves the cursor of a collection, delivery continues from the new position. The subscription
     /// checks for this before each call of `consume`, so an idle collection needs another record. A
     /// collection stops if retention has purged past its cursor. A collection without a cursor starts at its oldest
-    /// record. If the cursor is removed after this call has delivered from the collection, however, the collection fails with
-    /// [`LogError::CursorReset`] until the cursor exists again.
+    /// record.
     ///
     /// Once this has returned, the cursor holds back purges in every stream of the log, even in one that is created while
     /// no consumer is running. **It does so until [`retire_cursor`](Self::retire_cursor) is called.**
@@ -228,12 +227,12 @@ impl Ingest {
     /// Removes the cursor `name` from the log and from every collection, so that it no longer holds back any purge.
     /// Returns whether it existed.
     ///
-    /// End its consumers first. Those in other processes stop with [`LogError::CursorReset`]. After an error, call
-    /// this again to remove the rest.
+    /// End its consumers first. Those in other processes stop with [`LogError::CursorReset`], unless a new consumer
+    /// has created the cursor again. After an error, call this again to remove the rest.
     ///
     /// # Errors
     /// Returns [`LogError::SubscriptionConflict`] if [`subscribe_all`](Self::subscribe_all) on this handle is using
-    /// the cursor.
+    /// the cursor, and may return [`LogError::Invalid`] if a consumer starts during the call.
     pub fn retire_cursor(&self, name: &str) -> Result<bool> {
         let backend = self.backend()?;
         self.0.hub.check_cursor_unused(StreamId::ALL, name)?;

@@ -148,15 +148,13 @@ impl StreamCursor {
 
     /// Removes the cursor, so that it no longer blocks purges. Returns whether it existed.
     ///
-    /// A [log-wide cursor](crate::StreamId::ALL) of the same name still blocks them, until it is removed with
-    /// `Ingest::retire_cursor`.
-    ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Stream::append`].
+    /// * [`Error::Invalid`] if the cursor is [log-wide](crate::StreamId::ALL), and its consumer would lose its
+    ///   position in the stream. Remove such a cursor with `Ingest::retire_cursor`.
+    /// * Any error of [`Stream::append`].
     pub fn remove(&self) -> Result<bool> {
-        self.lease.lock().take();
-        self.claim()?.remove()
+        self.claim()?.remove(&self.lease)
     }
 
     /// Returns the number of records after the cursor, without reading them.

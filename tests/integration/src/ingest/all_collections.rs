@@ -1,12 +1,12 @@
 //! The log-wide cursor in a directory, where the conformance suite does not reach.
 
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
 use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord};
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
 use stratalog::{
-    Error as LogError, Log, Retention, SeqId, Start, SubscribeOptions, SubscriptionState, check,
+    Error as LogError, Log, LogOffset, Retention, SeqId, Start, SubscribeOptions, SubscriptionState, check,
 };
 use testkit::clock::ClockedStorage;
 use testkit::wrapped::{Gate, HookedStorage, no_hook};
@@ -258,13 +258,40 @@ fn removing_a_cursor_does_not_hide_that_retention_has_passed_it() {
         ingest.log().unwrap().run_maintenance().unwrap();
         clock.advance(10_000_000);
     }
-    let was_removed = ingest.collection("a").cursor("indexer").remove();
+    let removal = ingest.log().unwrap().stream("a").cursor("indexer").remove();
     drop(calls);
-    assert!(was_removed.unwrap());
+    assert!(matches!(removal, Err(LogError::Invalid(_))), "{removal:?}");
     assert_eq!(ingest.collection("a").read(..).unwrap().count(), 0);
 
     let error = all.wait_for("a", append(&ingest, "a"), TIMEOUT).unwrap_err();
-    assert!(matches!(error, Error::Log(LogError::CursorReset { .. })), "{error}");
+    assert!(matches!(error, Error::Log(LogError::Purged { past_cursor: true, .. })), "{error}");
+}
+
+/// Follows "Rebuild one tenant's index" in the ingest guide.
+#[test]
+fn rollback_rebuilds_the_index_of_one_collection() {
+    let ingest = Ingest::ephemeral().unwrap();
+    let index = Arc::new(Mutex::new(Vec::new()));
+    let sink = Arc::clone(&index);
+    let all = ingest.subscribe_all(Start::cursor("indexer"), move |tenant, entries| {
+        let mut index = sink.lock().unwrap();
+        for entry in entries {
+            if entry.log_offset == LogOffset(1) {
+                index.retain(|(owner, _)| *owner != tenant.id());
+            }
+            index.push((tenant.id(), entry.log_offset.0));
+        }
+        Ok(())
+    });
+    let all = all.unwrap();
+    for name in ["a", "a", "b"] {
+        assert!(all.wait_for(name, append(&ingest, name), TIMEOUT).unwrap());
+    }
+
+    ingest.collection("a").cursor("indexer").rollback(SeqId(0)).unwrap();
+    assert!(all.wait_for("a", append(&ingest, "a"), TIMEOUT).unwrap());
+    let [a, b] = ["a", "b"].map(|name| ingest.collection(name).id());
+    assert_eq!(*index.lock().unwrap(), [(b, 1), (a, 1), (a, 2), (a, 3)]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, mpsc};
 
 use stratalog::ingest::{Error, Ingest, Result, Subscriptions};
 use stratalog::{
-    Delivery, Error as LogError, LogOffset, PermanentError, Retention, SeqId, Start, StreamId,
+    Delivery, Error as LogError, ErrorKind, LogOffset, PermanentError, Retention, SeqId, Start, StreamId,
     SubscribeOptions, SubscriptionState,
 };
 
@@ -211,9 +211,11 @@ pub(super) fn callback_gets_the_names_of_collections_that_come_and_go(ingest: &C
         let name = NAMES[thread as usize % NAMES.len()];
         for _ in 0..sized(10, 40) {
             shared.delete_log(name).unwrap();
-            // If the response is lost, another thread's deletion can remove the batch before the retry finds it.
-            let result = append(shared, name, 1);
-            assert!(matches!(result, Ok(_) | Err(Error::OutcomeUnknown { .. })), "{result:?}");
+            match append(shared, name, 1) {
+                // Another thread's deletion can remove the batch before the retry finds it.
+                Err(Error::OutcomeUnknown { .. }) if ingest.loses_responses => {}
+                result => _ = result.unwrap(),
+            }
         }
     });
     assert!(ingest.collections()?.iter().all(|info| info.name.is_some()));
@@ -235,20 +237,39 @@ pub(super) fn collection_follows_a_rollback_of_its_cursor(ingest: &Client) -> Te
     Ok(())
 }
 
-pub(super) fn collection_fails_while_its_cursor_is_removed(ingest: &Client) -> TestResult {
+pub(super) fn cursor_cannot_be_removed_from_one_collection(ingest: &Client) -> TestResult {
     let received = Received::default();
-    let all = received.subscribe(ingest, from_cursor("c"))?;
-    let consumed = append(ingest, "a", 2)?;
-    assert!(all.wait_for("a", consumed, ingest.timeout)?);
-    let cursor = ingest.collection("a").cursor("c");
-    cursor.remove()?;
-    let last = append(ingest, "a", 1)?;
-    assert_err!(all.wait_for("a", last, ingest.timeout), Error::Log(LogError::CursorReset { .. }));
-    assert_eq!(all.status()?[0].state, SubscriptionState::Retrying);
-    assert!(all.wait_for("b", append(ingest, "b", 1)?, ingest.timeout)?);
+    let remove = || ingest.collection("a").cursor("c").remove();
+    for _ in 0..2 {
+        let all = received.subscribe(ingest, from_cursor("c"))?;
+        for _ in 0..2 {
+            assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+            assert_err!(remove(), error if error.kind() == ErrorKind::InvalidArgument);
+        }
+        drop(all);
+        assert_err!(remove(), error if error.kind() == ErrorKind::InvalidArgument);
+    }
+    assert_eq!(received.of("a"), [1, 2, 3, 4]);
+    ingest.purge_log(ingest.collection("a").id())?;
+    assert_err!(remove(), error if error.kind() == ErrorKind::InvalidArgument);
 
-    cursor.advance(consumed)?;
-    received.expect("a", &[1, 2, 3]);
+    // In a deleted collection, the consumer has no position to lose.
+    ingest.collection("a").delete()?;
+    ingest.collection("a").cursor("c").open()?;
+    remove()?;
+    assert_eq!(ingest.collection("a").cursors()?, []);
+    Ok(())
+}
+
+pub(super) fn refused_removal_does_not_let_a_consumer_undo_a_rollback(ingest: &Client) -> TestResult {
+    ingest.collection(StreamId::ALL).cursor("c").open()?;
+    let last = append(ingest, "a", 1)?;
+    let [stale, current] = [(); 2].map(|()| ingest.collection("a").cursor("c"));
+    stale.open()?;
+    assert_err!(stale.remove(), error if error.kind() == ErrorKind::InvalidArgument);
+    current.rollback(SeqId(0))?;
+    current.open()?;
+    assert_err!(stale.advance(last), Error::Log(LogError::CursorReset { .. }));
     Ok(())
 }
 

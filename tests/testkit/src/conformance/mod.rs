@@ -92,6 +92,11 @@ pub trait Backend: Send {
         true
     }
 
+    /// Returns whether the fixture drops responses, so that the backend has to retry calls that have succeeded.
+    fn loses_responses(&self) -> bool {
+        false
+    }
+
     /// Returns how long to wait for an expected event. A whole test case may take three times as long.
     fn timeout(&self) -> Duration {
         crate::TIMEOUT
@@ -341,7 +346,8 @@ cases! { $
         recreated_collection_is_consumed_again
         callback_gets_the_names_of_collections_that_come_and_go
         collection_follows_a_rollback_of_its_cursor
-        collection_fails_while_its_cursor_is_removed
+        cursor_cannot_be_removed_from_one_collection
+        refused_removal_does_not_let_a_consumer_undo_a_rollback
         failing_collection_follows_an_advance_of_its_cursor
         running_collection_follows_an_advance_of_its_cursor
         deletion_ends_the_trouble_of_a_collection

@@ -20,6 +20,7 @@ pub(super) struct Client {
     ingest: Ingest,
     interceptor: Option<Arc<dyn Interceptor>>,
     pub(super) has_global_order: bool,
+    pub(super) loses_responses: bool,
     pub(super) timeout: Duration,
 }
 
@@ -79,6 +80,7 @@ impl Client {
             ingest: backend.ingest(),
             interceptor: backend.interceptor(),
             has_global_order: backend.has_global_order(),
+            loses_responses: backend.loses_responses(),
             timeout: backend.timeout(),
         }
     }

@@ -10,9 +10,6 @@ pub(super) struct Member {
     pub(super) collection: StreamName,
     pub(super) incarnation: Incarnation,
     pub(super) started_at: Instant,
-    /// Whether this attempt or an earlier one has opened the cursor while the incarnation had records. From then on, a
-    /// deletion cannot remove the cursor without also ending the incarnation.
-    pub(super) has_opened_cursor: bool,
     pub(super) subscription: Result<Subscription, Failure>,
 }
 
@@ -30,16 +27,6 @@ impl Member {
     pub(super) fn is_obsolete(&self, feed: &dyn Feed) -> bool {
         self.incarnation.check(feed).is_err()
             || self.subscription.as_ref().is_ok_and(Subscription::is_displaced)
-    }
-
-    /// Returns whether the next attempt must find the collection's cursor instead of creating it.
-    pub(super) fn expects_cursor(&self, feed: &dyn Feed) -> bool {
-        self.has_opened_cursor && self.incarnation.check(feed).is_ok()
-    }
-
-    /// Returns the number of consecutive attempts that have failed, including this one.
-    pub(super) fn failures(&self) -> u32 {
-        self.subscription.as_ref().map_or_else(|failure| failure.attempts, |_| 0)
     }
 
     pub(super) fn health(&self) -> Health {

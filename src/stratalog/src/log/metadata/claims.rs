@@ -169,9 +169,13 @@ impl<'a> ClaimedCursor<'a> {
         self.existing(self.reset(|_| CursorUpdate::Rollback(seq_id), true)?)
     }
 
-    /// Removes the cursor and returns whether it existed.
-    pub(crate) fn remove(&self) -> Result<bool> {
-        Ok(self.reset(|_| CursorUpdate::Drop, false)?.cursor.is_some())
+    /// Removes the cursor and returns whether it existed. Only a successful removal ends the caller's `lease`.
+    pub(crate) fn remove(&self, lease: &LeaseSlot) -> Result<bool> {
+        let removed = self.reset(|_| CursorUpdate::Drop, false)?.cursor;
+        if lease.lock().take().is_some() {
+            self.edit(|slot| slot.take_if(|claim| claim.is_idle()));
+        }
+        Ok(removed.is_some())
     }
 
     /// Starts a new generation with the update that `choose` returns for the cursor's current state.

@@ -62,6 +62,9 @@ pub enum CursorUpdate {
     /// Moves the cursor back and starts a new generation, even if it is already at that SeqId.
     Rollback(SeqId),
     /// Removes the cursor and starts a new generation, even if it does not exist.
+    ///
+    /// Fails with [`log_wide_cursor_error`] if the cursor and its collection exist, and a
+    /// [log-wide cursor](StreamId::ALL) has the same name.
     Drop,
 }
 
@@ -107,6 +110,18 @@ pub(crate) fn check_cursor_name(name: &str) -> Result<()> {
         return Err(Error::out_of_range("cursor", "a name", "an empty string"));
     }
     Resource::CursorNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)
+}
+
+/// Returns the error with which a backend refuses to remove a log-wide cursor from a single collection.
+///
+/// The cursor's consumer would start again at the purge point, and so repeat consumed records or overlook that
+/// retention has purged others.
+#[must_use]
+pub fn log_wide_cursor_error(name: &str) -> Error {
+    Error::Invalid(format!(
+        "cursor {name:?} is log-wide, so it cannot be removed from one collection; if its consumer is gone for \
+         good, use `retire_cursor` or `stratalog cursors --retire`"
+    ))
 }
 
 pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
