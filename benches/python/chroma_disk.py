@@ -5,6 +5,8 @@
 
 On each simulated day, a fifth of the records get new embeddings and documents, and a twentieth are replaced
 by new records. The whole week is within the default history window, so the log keeps every write.
+
+The log's size includes its spare file, which is preallocated for the next segment and varies between runs.
 """
 
 import argparse
@@ -18,8 +20,8 @@ import stratalog.chroma
 from chroma_embedded import load
 
 
-def mebibytes(directory: Path) -> float:
-    return sum(path.stat().st_blocks * 512 for path in directory.rglob("*")) / 2**20
+def mebibytes(directory: Path, pattern: str = "*") -> float:
+    return sum(path.stat().st_blocks * 512 for path in directory.rglob(pattern)) / 2**20
 
 
 def upsert(collection: Any, columns: dict[str, Any], numbers: Any, day: int) -> None:
@@ -47,14 +49,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--records", type=int, default=10_000)
     count = parser.parse_args().records
-    print("| MiB | Stock | Cache | Log | Ratio |\n|---|--:|--:|--:|--:|")
+    print("| MiB | Stock | Cache | Log | Of which spare | Ratio |\n|---|--:|--:|--:|--:|--:|")
     with tempfile.TemporaryDirectory(dir=".") as name:
         stock, data = Path(name, "stock"), Path(name, "data")
         for label, days in (("After the load", range(1)), ("After a week", range(1, 8))):
             simulate(chromadb, stock, count, days)
             simulate(stratalog.chroma, data, count, days)
             sizes = " | ".join(f"{mebibytes(path):.0f}" for path in (stock, data / "cache", data / "log"))
-            print(f"| {label} | {sizes} | {mebibytes(data) / mebibytes(stock):.2f}x |")
+            spare = mebibytes(data / "log", "spare")
+            print(f"| {label} | {sizes} | {spare:.0f} | {mebibytes(data) / mebibytes(stock):.2f}x |")
 
 
 if __name__ == "__main__":
