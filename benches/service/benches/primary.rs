@@ -2,7 +2,6 @@
 //! number of collections and the size of a batch.
 //!
 //! Run it with `src/postgres/cluster cargo bench -p stratalog-service-bench --bench primary`.
-//! It prints the table in `docs/guide/postgres.md`.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod support;
