@@ -86,7 +86,7 @@ impl CollectionCursor {
     /// Removes the cursor and returns whether it existed.
     ///
     /// # Errors
-    /// Returns [`Invalid`](crate::Error::Invalid) if the cursor belongs to
+    /// Fails with the kind [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the cursor belongs to
     /// [`subscribe_all`](super::Ingest::subscribe_all), which would lose its position in the collection. Remove such
     /// a cursor with [`retire_cursor`](super::Ingest::retire_cursor).
     pub fn remove(&self) -> Result<bool> {

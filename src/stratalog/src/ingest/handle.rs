@@ -232,7 +232,7 @@ impl Ingest {
     ///
     /// # Errors
     /// Returns [`LogError::SubscriptionConflict`] if [`subscribe_all`](Self::subscribe_all) on this handle is using
-    /// the cursor, and may return [`LogError::Invalid`] if a consumer starts during the call.
+    /// the cursor. It can also fail if a consumer starts during the call.
     pub fn retire_cursor(&self, name: &str) -> Result<bool> {
         let backend = self.backend()?;
         self.0.hub.check_cursor_unused(StreamId::ALL, name)?;
