@@ -300,6 +300,13 @@ impl Store {
         })
     }
 
+    fn unconfirmed_records(&self, py: Python<'_>) -> PyResult<u64> {
+        self.run(py, |ingest| match ingest.log() {
+            Some(log) => Ok(log.admin().unconfirmed_records()?),
+            None => Ok(0),
+        })
+    }
+
     fn last_sequence(&self, py: Python<'_>, producer: u128) -> PyResult<Option<u64>> {
         self.run(py, move |ingest| ingest.last_sequence(ProducerId::from_u128(producer)))
     }

@@ -20,11 +20,14 @@ from ..store.state import Manifest
 logger = logging.getLogger("stratalog")
 
 VISIBILITY_SECONDS = 0.1
-"""The longest time until another process sees a write that was acknowledged."""
+"""The time within which another process normally sees a write that was acknowledged."""
+
+CONFIRMATION_SECONDS = 20.0
+"""How long to wait for the owner to confirm a write, which takes several seconds if it fills a segment."""
 
 
 def read_log(directory: Directory) -> Ingest:
-    """Open the log for reading, with every write that has been acknowledged, beside any owner.
+    """Open the log for reading, beside any owner. The last write may need ``wait_for_last_write``.
 
     Raises ``RepairError`` if the cache is newer than the log.
     """
@@ -40,6 +43,19 @@ def read_log(directory: Directory) -> Ingest:
         report_quarantine(directory, log)
         stack.pop_all()
     return log
+
+
+def wait_for_last_write(log: Ingest) -> bool:
+    """Wait until a read-only log shows every write that its files have now, and return whether it does."""
+    hidden = log._store.unconfirmed_records()
+    # A busy owner always has a hidden write, so this must not wait for later ones.
+    end = log.newest_seq_id + hidden
+    deadline = time.monotonic() + CONFIRMATION_SECONDS
+    while log.newest_seq_id < end and log._store.unconfirmed_records():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(VISIBILITY_SECONDS)
+    return True
 
 
 def _try_recovery(directory: Directory) -> bool:
