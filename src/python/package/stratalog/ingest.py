@@ -299,8 +299,9 @@ class Collection(BaseStream):
 
         Args:
             consume: A synchronous function that handles one batch.
-            start: An exclusive SeqId, a cursor name, or ``None`` for new records only. A cursor advances after
-                each successful call. By default, delivery begins at the oldest remaining record.
+            start: An exclusive SeqId, a cursor name, or ``None`` for new records only. A cursor is saved when
+                the subscription has caught up, fails or stops, and about every 100 ms while it is behind. By
+                default, delivery begins at the oldest remaining record.
             end: The last SeqId to deliver.
             dead_letter: If set, ``PermanentError`` or reaching ``max_attempts`` splits the batch until a single
                 record fails. This function receives that record and the error message, and delivery continues

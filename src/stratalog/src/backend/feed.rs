@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use super::{Backend, CursorState, CursorUpdate, ReadFrom, StatusCache};
-use crate::hub::{Feed, FeedReader};
+use super::{Backend, CursorState, CursorUpdate, PAGE_BYTES, PAGE_RECORDS, ReadFrom, StatusCache};
+use crate::hub::{BatchLimits, Feed, FeedReader};
 use crate::log::metadata::claims::{Claims, CursorStore};
 use crate::outcome::{self, CollectionStatus};
 use crate::{CommitObserver, ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
@@ -82,7 +82,15 @@ impl Feed for CachedFeed {
 
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
         let end = end.unwrap_or(SeqId::MAX);
-        Ok(Box::new(PagedReader { feed: self.clone(), stream, position: after, end, page: VecDeque::new() }))
+        let limits = BatchLimits { records: 1, bytes: PAGE_BYTES };
+        Ok(Box::new(PagedReader {
+            feed: self.clone(),
+            stream,
+            position: after,
+            end,
+            page: VecDeque::new(),
+            limits,
+        }))
     }
 
     fn is_fork(&self, stream: StreamId) -> bool {
@@ -160,6 +168,9 @@ struct PagedReader {
     position: SeqId,
     end: SeqId,
     page: VecDeque<Record>,
+    /// The size of the next page. It doubles with each page, so that a fast consumer makes few requests, while one that
+    /// has to give up its reader discards no more than it has consumed.
+    limits: BatchLimits,
 }
 
 impl PagedReader {
@@ -171,13 +182,24 @@ impl PagedReader {
 
 impl FeedReader for PagedReader {
     fn next_record(&mut self) -> Result<Option<Record>> {
-        if self.page.is_empty() && !self.is_caught_up() {
-            let read = || self.feed.backend.read_page(self.stream, ReadFrom::After(self.position));
+        if self.needs_request() {
+            let records = self.limits.records.min(PAGE_RECORDS);
+            let bytes = self.limits.bytes.min(PAGE_BYTES);
+            let read = || self.feed.backend.read(self.stream, ReadFrom::After(self.position), records, bytes);
             self.page = self.feed.request(self.stream, read)?.into();
+            self.limits = BatchLimits { records: 2 * records, bytes: 2 * bytes };
             if let Some(last) = self.page.back() {
                 self.position = last.seq_id;
             }
         }
         Ok(self.page.pop_front_if(|record| record.seq_id <= self.end))
+    }
+
+    fn expect_batch(&mut self, limits: BatchLimits) {
+        self.limits = limits;
+    }
+
+    fn needs_request(&self) -> bool {
+        self.page.is_empty() && !self.is_caught_up()
     }
 }

@@ -1,4 +1,7 @@
-//! The delivery loop: reads a batch, invokes the callback and advances the cursor.
+//! The delivery loop, which runs a subscription in *turns*.
+//!
+//! A turn reads batches and invokes the callback, and then saves the cursor, however the delivery has ended. A
+//! subscription gives up its thread only between turns.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -22,16 +25,22 @@ use crate::sync::{Instant, thread_local};
 /// How long a subscription may run before it yields its thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
+/// How long a subscription that is behind delivers batches before it saves its cursor.
+const MAX_TURN: Duration = Duration::from_millis(100);
+
 /// Delay before retrying an unreachable backend.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The reason why the delivery loop returned.
-enum Outcome {
+/// The reason why a turn has ended.
+pub(super) enum Outcome {
     CaughtUp,
     /// The subscription has caught up, but has to try again at the given time to purge what it has consumed.
     AwaitingPurge(Instant),
-    /// The time slice expired, and more records may be available.
-    Preempted,
+    /// Records have been consumed, and the next turn will look for more.
+    Delivered {
+        is_behind: bool,
+        is_shared: bool,
+    },
     /// A partial batch is waiting for more records until the given time.
     Lingering(Instant),
     /// The callback or the cursor update failed, which counts towards `max_attempts`.
@@ -57,18 +66,23 @@ pub(super) fn run(state: &HubState, subscription: &Subscription, target: Option<
         return state.retire(subscription, None, Termination::Closed);
     };
     let started = Instant::now();
-    let mut records = Records::default();
     loop {
-        let deliver = || deliver_batches(state, subscription, &mut task, &mut records, target, started);
-        let outcome = catch_unwind(AssertUnwindSafe(deliver)).unwrap_or_else(|payload| {
-            subscription.record_failed_attempt(Incident::LogFailure, describe_panic("the hub", payload));
-            Outcome::Terminated(Termination::Stopped)
-        });
-        // Records and readers pin their segment's memory map, so release them before going idle.
-        records.clear();
-        if !matches!(outcome, Outcome::Preempted) {
-            task.reader.rewind();
+        let outcome = take_turn(state, subscription, &mut task, target);
+        if let Outcome::Delivered { is_behind, is_shared } = outcome {
+            // One that has nothing left finishes here, because an inline one would otherwise move to a worker.
+            let has_work = is_behind || subscription.notified.load(Ordering::Acquire);
+            let is_expired = has_work && started.elapsed() > TIME_SLICE;
+            let must_yield = match target {
+                Some(target) => is_expired && subscription.position() >= target,
+                // Subscriptions that are behind alternate, so that they stay close enough to share their records.
+                None => (is_expired || is_behind && is_shared) && state.scheduler().has_queued_jobs(),
+            };
+            if !must_yield {
+                continue;
+            }
         }
+        // A reader holds a buffer or a memory map, and subscriptions can far outnumber the threads.
+        task.reader.rewind();
         match finish(state, subscription, task, outcome) {
             Some(resumed) => task = resumed,
             None => return,
@@ -76,20 +90,44 @@ pub(super) fn run(state: &HubState, subscription: &Subscription, target: Option<
     }
 }
 
+/// Delivers batches and saves the cursor. If the save fails, the next turn only tries it again.
+fn take_turn(
+    state: &HubState,
+    subscription: &Subscription,
+    task: &mut Task,
+    target: Option<SeqId>,
+) -> Outcome {
+    let report_panic = |payload| {
+        subscription.record_failed_attempt(Incident::LogFailure, describe_panic("the hub", payload));
+        Outcome::Terminated(Termination::Stopped)
+    };
+    let outcome = task.postponed.take().unwrap_or_else(|| {
+        let deliver = || deliver_batches(state, subscription, task, target);
+        catch_unwind(AssertUnwindSafe(deliver)).unwrap_or_else(report_panic)
+    });
+    let save = || save_cursor(state, subscription, task);
+    match catch_unwind(AssertUnwindSafe(save)).map_err(report_panic).flatten() {
+        Ok(()) => outcome,
+        Err(failure) => {
+            task.postponed = Some(outcome);
+            failure
+        }
+    }
+}
+
+/// Delivers one batch or, if the subscription is behind and has a cursor to save, as many as fit in a turn.
 fn deliver_batches(
     state: &HubState,
     subscription: &Subscription,
     task: &mut Task,
-    records: &mut Records,
     target: Option<SeqId>,
-    started: Instant,
 ) -> Outcome {
+    let started = Instant::now();
+    let records = &mut Records::default();
+    let mut has_delivered = false;
     loop {
         if subscription.is_cancelled() {
             return Outcome::Terminated(Termination::Closed);
-        }
-        if let Err(outcome) = advance_cursor(state, subscription, task) {
-            return outcome;
         }
         // Clear the flag before reading, so that a concurrent commit triggers another read.
         subscription.notified.swap(false, Ordering::AcqRel);
@@ -107,23 +145,17 @@ fn deliver_batches(
             Ok(seq_id) => seq_id,
             Err(error) => return handle_read_error(subscription, task, error),
         };
+        if records.is_empty() && has_delivered {
+            return Outcome::Delivered { is_behind: false, is_shared: false };
+        }
         if records.is_empty() {
-            task.limits = subscription.options.limits;
-            let purge_retry =
-                task.purges.as_mut().and_then(|purges| purges.catch_up(state.feed.as_ref(), subscription));
-            subscription.mark_caught_up(batch_end);
-            state.scheduler().notify_position_waiters();
-            let ended = subscription.options.end.is_some_and(|end| batch_end >= end);
-            if ended {
-                return Outcome::Terminated(Termination::Ended);
-            }
-            return purge_retry.map_or(Outcome::CaughtUp, Outcome::AwaitingPurge);
+            return catch_up(state, subscription, task, batch_end);
         }
         if !has_lingered && let Some(linger) = start_linger(state, subscription, task, records) {
             task.linger = Some(linger);
             return Outcome::Lingering(linger.deadline);
         }
-        if subscription.is_supervised() && has_cursor_moved(feed, subscription, task) {
+        if subscription.is_supervised() && !has_delivered && has_cursor_moved(feed, subscription, task) {
             return displace(subscription);
         }
         let (count, last) = match invoke_callback(subscription, task, records) {
@@ -147,22 +179,27 @@ fn deliver_batches(
         }
         let has_more = is_partial || count >= subscription.options.limits.records;
         subscription.record_delivery(count, last, has_more);
-        task.pending_cursor = subscription.cursor().map(|_| last.seq_id);
         state.scheduler().notify_position_waiters();
-        // The batch has been consumed, so store the cursor even if the subscription was just cancelled.
-        if let Err(outcome) = advance_cursor(state, subscription, task) {
-            return outcome;
-        }
+        has_delivered = true;
         let is_behind = has_more || task.reader.stopped_early(records);
-        // Subscriptions that are behind take turns, so that they stay close enough to share their records.
-        let takes_turns = is_behind && records.is_shared() && target.is_none();
-        // One that has nothing left finishes here, because an inline one would otherwise move to a worker.
-        let has_work = is_behind || subscription.notified.load(Ordering::Acquire);
-        let has_reached_target = target.is_none_or(|target| subscription.position() >= target);
-        if takes_turns || (has_work && has_reached_target && started.elapsed() > TIME_SLICE) {
-            return Outcome::Preempted;
+        let is_over = started.elapsed() >= MAX_TURN || target.is_some_and(|target| last.seq_id >= target);
+        if !is_behind || is_over || subscription.cursor().is_none() {
+            return Outcome::Delivered { is_behind, is_shared: records.is_shared() };
         }
     }
+}
+
+/// Records that every record through `upto` has been consumed and saved.
+fn catch_up(state: &HubState, subscription: &Subscription, task: &mut Task, upto: SeqId) -> Outcome {
+    task.limits = subscription.options.limits;
+    let purge_retry =
+        task.purges.as_mut().and_then(|purges| purges.catch_up(state.feed.as_ref(), subscription));
+    subscription.mark_caught_up(upto);
+    state.scheduler().notify_position_waiters();
+    if subscription.options.end.is_some_and(|end| upto >= end) {
+        return Outcome::Terminated(Termination::Ended);
+    }
+    purge_retry.map_or(Outcome::CaughtUp, Outcome::AwaitingPurge)
 }
 
 /// Fails if the cursor of a stream that had no records is gone. Deleting such a stream leaves no other trace.
@@ -182,13 +219,13 @@ fn check_first_cursor(
     Ok(())
 }
 
-/// Returns whether someone else has moved the cursor. The next advance would reveal this only after a batch had been
+/// Returns whether someone else has moved the cursor. The next save would reveal this only after a turn had been
 /// delivered out of order, and never while the callback fails.
 fn has_cursor_moved(feed: &dyn Feed, subscription: &Subscription, task: &Task) -> bool {
     let Start::Cursor(name) = &subscription.options.start else { return false };
-    // If this request fails, the advance still makes the same check.
+    // If this request fails, the save still makes the same check.
     feed.cursor_state(subscription.stream, name).is_ok_and(|state| {
-        state.generation != task.generation
+        state.generation != subscription.generation()
             || state.cursor.is_some_and(|cursor| cursor.seq_id > task.reader.position())
     })
 }
@@ -310,13 +347,13 @@ fn displace(subscription: &Subscription) -> Outcome {
 }
 
 /// Stores the consumed position in the subscription's cursor, if an update is pending.
-fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
-    let (Some(seq_id), Some(name)) = (task.pending_cursor, subscription.cursor()) else { return Ok(()) };
+fn save_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
+    let (Some(seq_id), Some(name)) = (subscription.unsaved(), subscription.cursor()) else { return Ok(()) };
     let feed = &state.feed;
     let stream = subscription.stream;
     let describe =
         |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
-    let result = feed.store_position(stream, name, seq_id, task.generation, task.purges.is_some());
+    let result = feed.store_position(stream, name, seq_id, subscription.generation(), task.purges.is_some());
     match result.map_err(|error| subscription.incarnation.explain(feed.as_ref(), error)) {
         Err(error) if is_displacement(subscription, &error) => return Err(displace(subscription)),
         // Someone else may have advanced the cursor further.
@@ -340,7 +377,6 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         }
         Err(error) => return Err(Outcome::Failed(Incident::LogFailure, describe(error))),
     }
-    task.pending_cursor = None;
     task.attempts = 0;
     if let Some(purges) = &mut task.purges {
         purges.after_advance(feed.as_ref(), subscription);
@@ -360,7 +396,7 @@ fn finish(
     let retry = subscription.options.retry;
     let mut next = match outcome {
         Outcome::CaughtUp => Ok(Yield::Idle),
-        Outcome::Preempted => Ok(Yield::Queued),
+        Outcome::Delivered { .. } => Ok(Yield::Queued),
         Outcome::Lingering(deadline) | Outcome::AwaitingPurge(deadline) => Ok(Yield::Linger(deadline)),
         Outcome::Terminated(reason) => Err(reason),
         Outcome::Rejected(message) | Outcome::Abandoned(message) => {

@@ -33,7 +33,7 @@ pub use batch_stream::BatchStream;
 pub(crate) use feed::{Feed, FeedReader};
 pub use handle::Subscription;
 pub(crate) use incarnation::Incarnation;
-pub(crate) use options::Supervision;
+pub(crate) use options::{BatchLimits, Supervision};
 pub use options::{Delivery, PullOptions, Start, SubscribeOptions};
 pub use pull::Pull;
 pub(crate) use reports::Reporter;

@@ -221,13 +221,15 @@ impl SubscribeOptions {
         self
     }
 
-    /// Sets whether to advance the [start cursor](Start::Cursor) after each batch. Defaults to `true` if
-    /// the start is a cursor.
+    /// Sets whether to advance the [start cursor](Start::Cursor) past the consumed batches, so that the consumer can
+    /// resume after a restart. Defaults to `true` if the start is a cursor.
     ///
-    /// This lets a consumer resume after a restart, at the cost of one commit per batch. On a local log, that commit
-    /// usually shares the sync of the next append if a producer appends without pausing. A failed cursor
-    /// update counts as a failed attempt, and is retried without redelivering the batch. If the cursor is
-    /// rolled back or removed, the subscription stops at its next update instead of overwriting that change.
+    /// The cursor is saved when the subscription has caught up, fails or stops, and about every 100 ms while it is
+    /// behind. After a crash, the consumer can therefore receive about 100 ms of its work again, plus one batch. On a
+    /// local log, a save usually shares the sync of the next append if a producer appends without pausing.
+    ///
+    /// A failed save counts as a failed attempt, and is retried without redelivering any batch. If the cursor is
+    /// rolled back or removed, the subscription stops at its next save instead of overwriting that change.
     /// [`subscribe_all`](crate::ingest::Ingest::subscribe_all) follows a rollback instead.
     ///
     /// Pass `false` if the callback returns before its work is saved, and advance the cursor after each save.
@@ -241,7 +243,7 @@ impl SubscribeOptions {
     ///
     /// The subscription must [advance a cursor](Self::advance_cursor). It purges whenever it does so, and on a local
     /// log in the same commit. If a slower cursor holds records back, or a purge fails, the subscription tries again
-    /// after its next batch, and meanwhile at intervals that grow to a minute. Failures are reported in the status.
+    /// after its next save, and meanwhile at intervals that grow to a minute. Failures are reported in the status.
     ///
     /// Maintenance frees the space shortly afterwards. [`Log::compact`](crate::Log::compact) erases the records.
     #[must_use]
@@ -443,9 +445,9 @@ impl From<SeqId> for PullOptions {
 
 /// Upper bounds on the size of a delivered batch.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BatchLimits {
-    pub(super) records: usize,
-    pub(super) bytes: u64,
+pub(crate) struct BatchLimits {
+    pub(crate) records: usize,
+    pub(crate) bytes: u64,
 }
 
 impl Default for BatchLimits {

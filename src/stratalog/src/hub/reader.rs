@@ -211,9 +211,10 @@ impl BatchReader {
         records: &mut Vec<Record>,
     ) -> Result<()> {
         self.is_current = false;
+        let committed = feed.committed(self.stream);
         let mut bytes = 0;
         while records.len() < limits.records {
-            let Some(next) = self.next(feed).transpose() else {
+            let Some(next) = self.next(feed, limits).transpose() else {
                 self.is_current = true;
                 break;
             };
@@ -232,8 +233,12 @@ impl BatchReader {
                     self.check_fork = false;
                     bytes += record.payload.len() as u64;
                     let is_last = Some(record.seq_id) == last;
+                    // Under a steady load, asking a server for what has arrived meanwhile would delay every batch
+                    // until it is full.
+                    let would_wait = record.seq_id >= committed
+                        && self.reader.as_ref().is_some_and(|reader| reader.needs_request());
                     records.push(record);
-                    if is_last {
+                    if is_last || would_wait {
                         break;
                     }
                 }
@@ -247,7 +252,7 @@ impl BatchReader {
         Ok(())
     }
 
-    fn next(&mut self, feed: &dyn Feed) -> Result<Option<Record>> {
+    fn next(&mut self, feed: &dyn Feed, limits: BatchLimits) -> Result<Option<Record>> {
         if let Some(lookahead) = self.lookahead.take() {
             return Ok(Some(lookahead));
         }
@@ -262,7 +267,7 @@ impl BatchReader {
             if !feed.is_read_only() && is_caught_up() {
                 return Ok(None);
             }
-            self.reader = Some(feed.read(self.stream, self.position, self.end)?);
+            self.reader.insert(feed.read(self.stream, self.position, self.end)?).expect_batch(limits);
         }
         match &mut self.reader {
             Some(reader) => reader.next_record(),

@@ -199,6 +199,11 @@ impl Scheduler {
         (state.workers.is_saturated() || error.is_some(), error.or_else(|| self.timer.check().err()))
     }
 
+    /// Returns whether a subscription may be waiting for a worker.
+    pub(super) fn has_queued_jobs(&self) -> bool {
+        !self.state.lock().queue.is_empty()
+    }
+
     /// Starts the timer, unless it is already active.
     pub(super) fn require_timer(&self) -> Result<()> {
         self.start_timer(&mut self.state.lock())

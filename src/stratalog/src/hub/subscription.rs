@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::{fmt, iter};
 
+use super::delivery::Outcome;
 use super::options::{BatchLimits, DeadLetterHook, Delivery, SubscribeOptions};
 use super::purges::Purges;
 use super::reader::BatchReader;
@@ -186,6 +187,8 @@ pub(super) struct Subscription {
     position: AtomicU64,
     /// The first consumed SeqId that the subscription has yet to store in its cursor, or `u64::MAX`.
     first_unstored: AtomicU64,
+    /// The generation that the cursor had when the subscription started.
+    generation: AtomicU64,
     /// The highest SeqId that a thread has waited for. Records up to it are delivered without lingering.
     pub(super) awaited: AtomicU64,
     progress: OrderedMutex<Progress>,
@@ -201,10 +204,8 @@ pub(super) struct Task {
     pub(super) retry_end: Option<SeqId>,
     /// The number of failed attempts to consume that batch, or to store the cursor.
     pub(super) attempts: u32,
-    /// A consumed position that has not been stored in the cursor yet.
-    pub(super) pending_cursor: Option<SeqId>,
-    /// The generation that the cursor had when the subscription started.
-    pub(super) generation: u64,
+    /// The outcome of a turn whose save has failed. It takes effect once the cursor is saved.
+    pub(super) postponed: Option<Outcome>,
     /// Whether the stream had no record when the subscription started, and none has been read since.
     pub(super) awaits_first_record: bool,
     /// The lease is held if the user, rather than the subscription, advances the cursor.
@@ -246,6 +247,8 @@ impl Linger {
 struct Progress {
     /// The log offset of the position. May be unknown until the first record is consumed.
     log_offset: Option<LogOffset>,
+    /// The last consumed record, if the subscription has yet to store it in its cursor.
+    unsaved: Option<SeqId>,
     delivered: u64,
     failures: u64,
     consecutive_failures: u32,
@@ -287,8 +290,7 @@ impl Subscription {
             reader,
             retry_end: None,
             attempts: 0,
-            pending_cursor: None,
-            generation: 0,
+            postponed: None,
             awaits_first_record: false,
             lease: None,
             // The hook is user code, so it must be dropped with the task.
@@ -311,6 +313,7 @@ impl Subscription {
             termination: OnceLock::new(),
             position: AtomicU64::new(start.0),
             first_unstored: AtomicU64::new(u64::MAX),
+            generation: AtomicU64::new(0),
             awaited: AtomicU64::new(0),
             progress: OrderedMutex::new(lock_order::PROGRESS, Progress::default()),
             task: OrderedMutex::new(lock_order::TASK, Some(task)),
@@ -324,6 +327,15 @@ impl Subscription {
     /// Returns the name of the cursor that this subscription advances, if any.
     pub(super) fn cursor(&self) -> Option<&str> {
         self.options.advanced_cursor()
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
+    }
+
+    /// Returns the position to store in the cursor, if that lags behind what has been consumed.
+    pub(super) fn unsaved(&self) -> Option<SeqId> {
+        self.progress.lock().unsaved
     }
 
     /// Returns whether the records through `seq_id` have been consumed, and stored in the cursor if there is one.
@@ -355,7 +367,7 @@ impl Subscription {
     pub(super) fn set_start(&self, start: SeqId, lease: Option<Lease>, is_empty: bool) {
         if let Some(task) = self.task.lock().as_mut() {
             task.awaits_first_record = is_empty;
-            task.generation = lease.as_deref().copied().unwrap_or_default();
+            self.generation.store(lease.as_deref().copied().unwrap_or_default(), Ordering::SeqCst);
             task.lease = lease.filter(|_| self.cursor().is_none());
             task.reader = BatchReader::new(self.stream, start, self.options.end, self.options.allow_unsynced);
         }
@@ -388,7 +400,8 @@ impl Subscription {
         progress.consecutive_failures = 0;
         progress.tailing &= !has_more;
         if self.cursor().is_some() {
-            self.first_unstored.store(self.position().next().0, Ordering::SeqCst);
+            progress.unsaved = Some(last.seq_id);
+            self.first_unstored.fetch_min(self.position().next().0, Ordering::SeqCst);
         }
         // Publish the position last, so that a thread waiting for it sees the updated counters.
         self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
@@ -413,7 +426,9 @@ impl Subscription {
 
     /// Records that the cursor has caught up with the position.
     pub(super) fn mark_stored(&self) {
-        self.progress.lock().consecutive_failures = 0;
+        let mut progress = self.progress.lock();
+        progress.consecutive_failures = 0;
+        progress.unsaved = None;
         self.first_unstored.store(u64::MAX, Ordering::SeqCst);
     }
 

@@ -189,10 +189,10 @@ impl Ingest {
     /// [`max_callback_threads`](crate::Options::max_callback_threads) collections at once. A collection that is deleted
     /// and created again is consumed again. A [fork](Collection::fork) starts where the cursor of its source was.
     ///
-    /// If someone else moves the cursor of a collection, delivery continues from the new position. The subscription
-    /// checks for this before each call of `consume`, so an idle collection needs another record. A
-    /// collection stops if retention has purged past its cursor. A collection without a cursor starts at its oldest
-    /// record.
+    /// If someone else moves the cursor of a collection, delivery continues from the new position, unless
+    /// [`advance_cursor`](SubscribeOptions::advance_cursor) is off. The subscription notices the move by the time that
+    /// it next saves the cursor, so an idle collection needs another record. A collection stops if retention has purged
+    /// past its cursor. A collection without a cursor starts at its oldest record.
     ///
     /// Once this has returned, the cursor holds back purges in every stream of the log, even in one that is created while
     /// no consumer is running. **It does so until [`retire_cursor`](Self::retire_cursor) is called.**

@@ -70,21 +70,20 @@ pub(crate) fn decode_located(stream: &StreamName, record: Record) -> Result<LogR
     })
 }
 
-/// Replaces the contents of `buffer` with the longest decodable prefix of `records`.
+/// Returns the longest decodable prefix of `records`.
 ///
 /// Fails only if the first record is invalid, so that a consumer receives all records before an invalid one.
 pub(crate) fn decode_prefix(
     stream: &StreamName,
-    records: impl IntoIterator<Item = Record>,
-    buffer: &mut Vec<LogRecord>,
-) -> Result<(), NotARecord> {
-    buffer.clear();
+    records: impl ExactSizeIterator<Item = Record>,
+) -> Result<Vec<LogRecord>, NotARecord> {
+    let mut decoded = Vec::with_capacity(records.len());
     for record in records {
         match decode_located(stream, record) {
-            Ok(record) => buffer.push(record),
-            Err(error) if buffer.is_empty() => return Err(error),
+            Ok(record) => decoded.push(record),
+            Err(error) if decoded.is_empty() => return Err(error),
             Err(_) => break,
         }
     }
-    Ok(())
+    Ok(decoded)
 }

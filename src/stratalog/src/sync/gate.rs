@@ -6,7 +6,6 @@
 use std::sync::PoisonError;
 #[cfg(not(shuttle))]
 use std::sync::{Condvar, Mutex, MutexGuard};
-use std::time::Duration;
 
 #[cfg(shuttle)]
 use shuttle::sync::{Condvar, Mutex, MutexGuard};
@@ -31,15 +30,6 @@ impl<T> Gate<T> {
 
     pub(crate) fn wait<'a>(&self, guard: GateGuard<'a, T>) -> GateGuard<'a, T> {
         self.condvar.wait(guard).unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Like [`wait`](Self::wait), for at most `timeout`.
-    pub(crate) fn wait_for<'a>(&self, guard: GateGuard<'a, T>, timeout: Duration) -> GateGuard<'a, T> {
-        // Shuttle's waits never time out, so there this is a spurious wakeup.
-        if cfg!(shuttle) {
-            return guard;
-        }
-        self.condvar.wait_timeout(guard, timeout).unwrap_or_else(PoisonError::into_inner).0
     }
 
     pub(crate) fn notify_all(&self) {

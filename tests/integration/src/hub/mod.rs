@@ -18,6 +18,7 @@ mod ranges;
 mod sharing;
 mod status;
 mod stress;
+mod turns;
 mod wakers;
 mod workers;
 

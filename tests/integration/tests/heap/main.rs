@@ -3,6 +3,7 @@
 
 mod allocator;
 mod long_life;
+mod tenants;
 
 use std::fs;
 use std::path::Path;

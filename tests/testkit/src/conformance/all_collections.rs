@@ -237,6 +237,63 @@ pub(super) fn collection_follows_a_rollback_of_its_cursor(ingest: &Client) -> Te
     Ok(())
 }
 
+pub(super) fn late_advance_does_not_undo_a_rollback(ingest: &Client) -> TestResult {
+    let options = from_cursor("c").advance_cursor(false);
+    let cursor = ingest.collection("a").cursor("c");
+    let received = Received::default();
+    let all = received.subscribe(ingest, options.clone())?;
+    let saving = append(ingest, "a", 2)?;
+    assert!(all.wait_for("a", saving, ingest.timeout)?);
+    cursor.rollback(SeqId(0))?;
+    assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+    assert_err!(cursor.advance(saving), Error::Log(LogError::CursorReset { .. }));
+    assert_eq!(received.of("a"), [1, 2, 3]);
+
+    drop(all);
+    let replayed = Received::default();
+    let _all = replayed.subscribe(ingest, options)?;
+    replayed.expect("a", &[1, 2, 3]);
+    assert_eq!(cursor.advance(saving)?.seq_id, saving);
+    Ok(())
+}
+
+pub(super) fn late_advance_does_not_skip_records_after_a_deletion(ingest: &Client) -> TestResult {
+    let cursor = ingest.collection("a").cursor("c");
+    let received = Received::default();
+    let all = received.subscribe(ingest, from_cursor("c").advance_cursor(false))?;
+    let saving = append(ingest, "a", 1)?;
+    assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+    ingest.collection("a").delete()?;
+    assert!(cursor.advance(saving).is_err());
+    let last = append(ingest, "a", 2)?;
+    received.expect("a", &[1, 2, 3, 4]);
+    assert!(cursor.advance(saving).is_err());
+    assert_eq!(cursor.backlog()?, 2);
+    assert_eq!(cursor.advance(last)?.log_offset, LogOffset(4));
+    Ok(())
+}
+
+pub(super) fn consumer_that_advances_itself_resumes_after_restart(backend: &mut dyn Backend) -> TestResult {
+    let options = from_cursor("c").advance_cursor(false);
+    let ingest = Client::new(backend);
+    let received = Received::default();
+    let all = received.subscribe(&ingest, options.clone())?;
+    let saved = append(&ingest, "a", 2)?;
+    assert!(all.wait_for("a", append(&ingest, "a", 1)?, ingest.timeout)?);
+    ingest.collection("a").cursor("c").advance(saved)?;
+    ingest.collection("a").purge_consumed()?;
+    let last = append(&ingest, "a", 1)?;
+    received.expect("a", &[1, 2, 3, 4]);
+    drop(all);
+
+    let ingest = Client::restart(backend)?.unwrap_or(ingest);
+    let received = Received::default();
+    let _all = received.subscribe(&ingest, options)?;
+    received.expect("a", &[3, 4]);
+    assert_eq!(ingest.collection("a").cursor("c").advance(last)?.seq_id, last);
+    Ok(())
+}
+
 pub(super) fn cursor_cannot_be_removed_from_one_collection(ingest: &Client) -> TestResult {
     let received = Received::default();
     let remove = || ingest.collection("a").cursor("c").remove();
@@ -299,6 +356,8 @@ pub(super) fn running_collection_follows_an_advance_of_its_cursor(ingest: &Clien
     let (tx, rx) = mpsc::channel();
     let all = ingest.subscribe_all(from_cursor("c").max_batch_records(1), move |_, entries| {
         cursor.advance(third)?;
+        // This ends the turn, by when the subscription must have noticed.
+        std::thread::sleep(std::time::Duration::from_millis(100));
         Ok(tx.send(entries[0].log_offset.0)?)
     })?;
     assert!(all.wait_for("a", last, ingest.timeout)?);

@@ -50,6 +50,7 @@ mod purges;
 mod records;
 mod subscriptions;
 mod support;
+mod turns;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -312,6 +313,17 @@ cases! { $
         backlog_counts_records_after_cursor
         backlogs_are_filtered_by_size
     }
+    turns {
+        failure_in_a_turn_saves_the_earlier_batches
+        dead_letter_in_a_turn_is_diverted_once
+        end_of_range_in_a_turn_is_saved
+        unsubscribe_in_a_turn_repeats_nothing
+        close_in_a_turn_repeats_nothing [restarts]
+        close_by_a_callback_repeats_only_its_batch [restarts]
+        wait_for_a_batch_of_a_turn_includes_its_save
+        rollback_in_a_turn_is_replayed
+        callback_can_save_each_batch_of_a_turn
+    }
     purges {
         purge_log_without_cursors_drops_nothing
         purge_log_stops_at_slowest_cursor
@@ -346,6 +358,9 @@ cases! { $
         recreated_collection_is_consumed_again
         callback_gets_the_names_of_collections_that_come_and_go
         collection_follows_a_rollback_of_its_cursor
+        late_advance_does_not_undo_a_rollback
+        late_advance_does_not_skip_records_after_a_deletion
+        consumer_that_advances_itself_resumes_after_restart [restarts]
         cursor_cannot_be_removed_from_one_collection
         refused_removal_does_not_let_a_consumer_undo_a_rollback
         failing_collection_follows_an_advance_of_its_cursor

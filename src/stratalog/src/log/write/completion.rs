@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::task::Waker;
-use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::log::deferred::{call_unlocked, wake};
@@ -107,17 +106,6 @@ impl Ticket {
             state = self.group.state.wait(state);
             state.blocked_threads -= 1;
         }
-    }
-
-    /// Blocks until the group completes, for at most `timeout`. Returns whether it has completed.
-    pub(crate) fn wait_for(&self, timeout: Duration) -> bool {
-        let mut state = self.group.state.lock();
-        if state.outcome.is_none() {
-            state.blocked_threads += 1;
-            state = self.group.state.wait_for(state, timeout);
-            state.blocked_threads -= 1;
-        }
-        state.outcome.is_some()
     }
 
     /// Adds a waker to a group that has not completed yet.

@@ -62,7 +62,6 @@ use crate::log::metadata::attributes::{NAME_KEY, check_stream_name};
 use crate::log::notify::Signals;
 use crate::log::observers::Observers;
 use crate::log::write::completion::{GroupCompletion, Ticket};
-use crate::log::write::group_delay::MAX_DEFERRAL;
 use crate::log::write::staging::{
     CommitGroup, FrameStamp, WriteState, append_result, check_limits, check_sequence,
 };
@@ -360,15 +359,6 @@ impl Appender {
 
     /// Blocks until a leader has taken the group of a deferred ticket, and leads it if no batch arrives in time.
     fn await_next_batch<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) {
-        if state.leader.has_leader() {
-            // Sleeping through this commit and the next saves the producer from waking this thread in between.
-            let timeout = (state.sync_time * 5 / 2).min(MAX_DEFERRAL);
-            drop(state);
-            if ticket.wait_for(timeout) {
-                return;
-            }
-            state = self.lock();
-        }
         while ticket.belongs_to(&state.group.completion) {
             if state.leader.has_leader() {
                 state.wait(&self.group_finished);

@@ -28,7 +28,7 @@ const DELEGATION_THRESHOLD: usize = 3;
 const SYNC_TIME_DIVISOR: u32 = 4;
 
 /// Limits a deferral, because one stalled sync inflates the average sync time.
-pub(super) const MAX_DEFERRAL: Duration = Duration::from_millis(100);
+const MAX_DEFERRAL: Duration = Duration::from_millis(100);
 
 /// Progress is deferred once it has overlapped a batch this many times in a row. Producers that each wait for the consumer
 /// cause shorter series by chance.
