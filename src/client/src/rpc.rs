@@ -161,7 +161,8 @@ impl RpcClient {
     {
         let rpc = Arc::clone(self);
         let cancellation = Cancellation::current();
-        self.runtime.run(async move { rpc.retry(effect, &cancellation, message, call).await })?
+        self.runtime
+            .request(&self.address, async move { rpc.retry(effect, &cancellation, message, call).await })
     }
 
     async fn retry<Req, Resp, F>(

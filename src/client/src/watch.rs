@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use stratalog::backend::StatusCache;
 use stratalog::ingest::{CollectionStatus, Error, Result};
 use stratalog::{Error as LogError, Resource, SeqId, StreamId};
@@ -27,7 +27,7 @@ pub(crate) struct Watcher {
     rpc: Arc<RpcClient>,
     cache: Arc<StatusCache>,
     state: Mutex<State>,
-    state_changed: Condvar,
+    state_changed: Notify,
     additions: UnboundedSender<StreamId>,
     shutdown: Notify,
 }
@@ -35,6 +35,8 @@ pub(crate) struct Watcher {
 #[derive(Default)]
 struct State {
     watches: HashMap<StreamId, Watch>,
+    /// The reason why the last stream has ended, until another one responds.
+    failure: Option<String>,
     is_stopped: bool,
 }
 
@@ -53,7 +55,7 @@ impl Watcher {
             rpc: Arc::clone(rpc),
             cache: Arc::clone(cache),
             state: Mutex::default(),
-            state_changed: Condvar::new(),
+            state_changed: Notify::new(),
             additions,
             shutdown: Notify::new(),
         });
@@ -64,11 +66,13 @@ impl Watcher {
                 () = this.shutdown.notified() => {}
             }
         });
+        let this = Arc::downgrade(&watcher);
+        rpc.runtime.report_outages(cache, &rpc.address, move || this.upgrade()?.state.lock().failure.clone());
         watcher
     }
 
     /// Watches a collection and blocks until the service confirms it.
-    pub(crate) fn add(&self, id: StreamId) -> Result<()> {
+    pub(crate) fn add(self: &Arc<Self>, id: StreamId) -> Result<()> {
         let mut state = self.state.lock();
         if !state.watches.contains_key(&id) {
             let size = state.watches.len() as u64 + 1;
@@ -79,19 +83,32 @@ impl Watcher {
             state.watches.insert(id, Watch { request: u64::MAX, reported: None });
             let _ = self.additions.send(id);
         }
-        let is_pending = |state: &mut State| {
+        drop(state);
+        let this = Arc::clone(self);
+        self.rpc.runtime.request(&self.rpc.address, async move {
+            time::timeout(this.rpc.deadline, this.confirmation(id)).await.map_err(|_| Error::Unreachable {
+                address: this.rpc.address.clone(),
+                reason: format!("timed out waiting for the status of collection {id}"),
+            })
+        })
+    }
+
+    async fn confirmation(&self, id: StreamId) {
+        let is_pending = |state: &State| {
             !state.is_stopped && state.watches.get(&id).is_some_and(|watch| watch.reported.is_none())
         };
-        if self.state_changed.wait_while_for(&mut state, is_pending, self.rpc.deadline).timed_out() {
-            let reason = format!("timed out waiting for the status of collection {id}");
-            return Err(Error::Unreachable { address: self.rpc.address.clone(), reason });
+        loop {
+            let changed = self.state_changed.notified();
+            if !is_pending(&self.state.lock()) {
+                return;
+            }
+            changed.await;
         }
-        Ok(())
     }
 
     pub(crate) fn stop(&self) {
         self.state.lock().is_stopped = true;
-        self.state_changed.notify_all();
+        self.state_changed.notify_waiters();
         self.shutdown.notify_one();
     }
 
@@ -136,7 +153,11 @@ impl Watcher {
         let request = self.rpc.streaming_request(UnboundedReceiverStream::new(rx));
         let mut responses = match self.rpc.client().watch(request).await {
             Ok(responses) => responses.into_inner(),
-            Err(status) => return self.rpc.accept_instance(&status),
+            Err(status) if self.rpc.accept_instance(&status) => return true,
+            Err(status) => {
+                self.state.lock().failure = Some(rpc::describe(&status));
+                return false;
+            }
         };
         let mut made_progress = false;
         let mut eviction = time::interval(EVICTION_INTERVAL);
@@ -152,7 +173,11 @@ impl Watcher {
                         made_progress |= is_valid;
                         is_valid
                     }
-                    Ok(None) | Err(_) => false,
+                    Ok(None) => false,
+                    Err(status) => {
+                        self.state.lock().failure = Some(rpc::describe(&status));
+                        false
+                    }
                 },
                 Some(id) = additions.recv() => send(&[id], &[], subscriptions),
                 _ = eviction.tick() => {
@@ -178,6 +203,7 @@ impl Watcher {
 
     /// Applies a response. Returns `false` for a malformed ID, since skipping an update could skip records.
     fn apply(&self, response: WatchResponse) -> bool {
+        self.state.lock().failure = None;
         for collection in response.collections {
             let Ok(id) = collection.collection.parse() else { return false };
             let mut state = self.state.lock();
@@ -191,7 +217,7 @@ impl Watcher {
                 }
                 self.cache.update(id, &status);
                 drop(state);
-                self.state_changed.notify_all();
+                self.state_changed.notify_waiters();
                 self.cache.notify(id);
             }
         }

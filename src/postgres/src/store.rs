@@ -151,7 +151,8 @@ impl Store {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        self.runtime.run(CANCELLATION.scope(Cancellation::current(), task(Arc::clone(self))))?
+        let task = CANCELLATION.scope(Cancellation::current(), task(Arc::clone(self)));
+        self.runtime.request(self.database.address(), task)
     }
 
     /// Runs an idempotent statement. A read may return data that has not been replicated yet.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use stratalog::ErrorKind;
 use stratalog::ingest::Result;
 use stratalog::telemetry::report_background_error;
@@ -16,6 +17,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval as a multiple of the previous poll's duration, which limits the load on the server.
 const POLL_INTERVAL_FACTOR: u32 = 10;
+/// The time without a successful poll after which consumers report an outage.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// Must be well below the minute for which `read_clock` trusts a tick.
 const TICK_INTERVAL: Duration = Duration::from_secs(10);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
@@ -32,20 +35,30 @@ const CHANGED: &str = select_status!(
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
-    store.runtime.spawn(poll_periodically(Arc::downgrade(store)));
+    let last_poll = Arc::new(Mutex::new(Instant::now()));
+    store.runtime.spawn(poll_periodically(Arc::downgrade(store), Arc::clone(&last_poll)));
+    let pool = Arc::clone(&store.database.pool);
+    store.runtime.report_outages(&store.cache, store.database.address(), move || {
+        let reason =
+            || pool.last_failure().unwrap_or_else(|| "it does not answer queries or commits".to_owned());
+        (last_poll.lock().elapsed() > MAX_SILENCE).then(reason)
+    });
     store.runtime.spawn(tick_periodically(Arc::downgrade(store)));
     store.runtime.spawn(reclaim_periodically(Arc::downgrade(store)));
 }
 
-async fn poll_periodically(store: Weak<Store>) {
+async fn poll_periodically(store: Weak<Store>, last_success: Arc<Mutex<Instant>>) {
     let mut interval = MIN_POLL_INTERVAL;
     loop {
         time::sleep(interval).await;
         let Some(store) = store.upgrade() else { return };
         let start = Instant::now();
         // After any other kind of failure, the next poll picks up what this one missed.
-        let result = poll(&store).await.map_err(|error| error.kind());
-        if let Err(ErrorKind::InvalidArgument | ErrorKind::Reopen) = result {
+        let result = poll(&store).await;
+        if result.is_ok() {
+            *last_success.lock() = Instant::now();
+        }
+        if result.is_err_and(|error| matches!(error.kind(), ErrorKind::InvalidArgument | ErrorKind::Reopen)) {
             // The consumers get the same refusal when they check their positions.
             store.cache.invalidate();
             store.cache.in_use().into_iter().for_each(|id| store.cache.notify(id));

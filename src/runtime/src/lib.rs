@@ -7,16 +7,18 @@ mod in_flight;
 mod writer;
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{future, io, thread};
 
 pub use in_flight::{InFlightLimit, Permit, Receipt};
 use parking_lot::Mutex;
 use stratalog::Error as LogError;
-use stratalog::ingest::Result;
+use stratalog::backend::{Interrupt, StatusCache};
+use stratalog::ingest::{Error, Result};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
-use tokio::task;
+use tokio::{task, time};
 pub use writer::{Attempt, Writer};
 
 /// The time limit that stands for none. Unlike `Duration::MAX`, it can be added to any platform's `Instant`.
@@ -24,6 +26,8 @@ pub const NO_DEADLINE: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// Every batch in flight may have a waker that blocks, and each such waker occupies a thread.
 const MAX_BLOCKING_THREADS: usize = 2_048;
+
+const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A tokio runtime that can be blocked on, closed and dropped from any thread, including its own.
 #[derive(Debug)]
@@ -75,6 +79,53 @@ impl Runtime {
         self.wait(rx).map_err(|_| LogError::Closed.into())
     }
 
+    /// Runs a request to the server at `address`, and blocks until it completes or the thread's [`Interrupt`] ends it.
+    ///
+    /// # Errors
+    /// Returns the error of the request or of [`run`](Self::run), or [`Error::OutcomeUnknown`] after an interrupt.
+    pub fn request<T: Send + 'static>(
+        &self,
+        address: &str,
+        request: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        let interrupted = interrupted(Interrupt::current());
+        let request: Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(request);
+        let result = self.run(async {
+            tokio::select! {
+                result = request => Some(result),
+                () = interrupted => None,
+            }
+        })?;
+        result.unwrap_or_else(|| {
+            Err(Error::OutcomeUnknown {
+                address: address.to_owned(),
+                reason: "the consumer has stopped".to_owned(),
+            })
+        })
+    }
+
+    /// Starts a task that calls `reason` every few seconds. If that returns why the server at `address` is unreachable,
+    /// the task tells the consumers of `cache`.
+    pub fn report_outages(
+        &self,
+        cache: &Arc<StatusCache>,
+        address: &str,
+        reason: impl Fn() -> Option<String> + Send + 'static,
+    ) {
+        let cache = Arc::clone(cache);
+        let address = address.to_owned();
+        self.spawn(async move {
+            loop {
+                time::sleep(OUTAGE_REPORT_INTERVAL).await;
+                if let Some(reason) = reason() {
+                    task::block_in_place(|| cache.report_outage(&address, &reason));
+                    // If the runtime was closed meanwhile, this ends the task before its timer can panic.
+                    task::yield_now().await;
+                }
+            }
+        });
+    }
+
     /// Polls `future` to completion on the calling thread.
     pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
         // The caller may be a tokio task, whose cooperative budget is not refilled while it blocks.
@@ -104,5 +155,16 @@ impl Runtime {
 impl Drop for Runtime {
     fn drop(&mut self) {
         self.close();
+    }
+}
+
+/// Completes when a request that starts now must be abandoned.
+async fn interrupted(interrupt: Option<Interrupt>) {
+    let Some(interrupt) = interrupt else { return future::pending().await };
+    loop {
+        time::sleep(Interrupt::POLL_INTERVAL).await;
+        if interrupt.is_raised() {
+            return time::sleep(interrupt.grace()).await;
+        }
     }
 }

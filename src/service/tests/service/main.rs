@@ -28,6 +28,7 @@ mod legacy_clients;
 mod limits;
 mod log_service;
 mod migrate;
+mod outages;
 mod positions;
 mod proxy;
 mod readiness;

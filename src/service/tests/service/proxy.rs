@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::io::{self, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedWriteHalf, ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time;
 
 /// A proxy's target. While it is `None`, new connections are dropped.
@@ -41,6 +41,32 @@ pub(crate) async fn switchable(upstream: Upstream) -> SocketAddr {
         let _ = io::copy_bidirectional(&mut client, &mut server).await;
     };
     spawn(move || *upstream.lock(), relay).await
+}
+
+/// The condition of the network behind an [`unreliable`] proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Network {
+    Up,
+    /// Connections are closed.
+    Down,
+    /// Connections stay open, but carry no data. They are closed once this ends.
+    Silent,
+}
+
+/// Starts a proxy whose connections follow the condition of `network`.
+pub(crate) async fn unreliable(upstream: SocketAddr, network: watch::Receiver<Network>) -> SocketAddr {
+    let relay = move |mut client: TcpStream, mut server: TcpStream| {
+        let mut network = network.clone();
+        async move {
+            tokio::select! {
+                biased;
+                _ = network.wait_for(|network| *network != Network::Up) => {}
+                _ = io::copy_bidirectional(&mut client, &mut server) => {}
+            }
+            let _ = network.wait_for(|network| *network != Network::Silent).await;
+        }
+    };
+    spawn(move || Some(upstream), relay).await
 }
 
 /// Starts a proxy that delays data and drops connections at random.

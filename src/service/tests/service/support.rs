@@ -69,7 +69,7 @@ impl TestLog {
         self.parent.path().join("log")
     }
 
-    fn url(&self) -> Option<String> {
+    pub(crate) fn url(&self) -> Option<String> {
         self.schema.as_ref().map(|schema| format!("{}?schema={schema}", postgres_url()))
     }
 

@@ -121,6 +121,12 @@ impl StatusCache {
         self.observers.committed(std::iter::empty());
     }
 
+    /// Tells the consumers why the cache is not being updated, which they log at a limited rate. This may block.
+    pub fn report_outage(&self, address: &str, reason: &str) {
+        let error = format!("cannot reach the log at {address}: {reason}; delivery resumes when it is back");
+        self.observers.unreachable(&error);
+    }
+
     /// Returns the collections that have a subscription, a pull consumer or an observer.
     #[must_use]
     pub fn in_use(&self) -> HashSet<StreamId> {

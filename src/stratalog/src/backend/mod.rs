@@ -20,6 +20,7 @@ pub(crate) use feed::CachedFeed;
 pub(crate) use local::LocalBackend;
 
 pub use crate::batch::AppendOptions;
+pub use crate::hub::Interrupt;
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;

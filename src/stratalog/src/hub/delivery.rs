@@ -8,13 +8,13 @@ use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::Feed;
 use super::options::Start;
 use super::reader::Records;
 use super::reports::Incident;
 use super::scheduler::{Suspend, Termination, Yield};
 use super::state::HubState;
 use super::subscription::{ConsumeError, Linger, Permanent, Subscription, Task};
+use super::{Feed, Interrupt};
 use crate::error::{Error, ErrorKind};
 use crate::ids::SeqId;
 use crate::log::Record;
@@ -102,10 +102,10 @@ fn take_turn(
         Outcome::Terminated(Termination::Stopped)
     };
     let outcome = task.postponed.take().unwrap_or_else(|| {
-        let deliver = || deliver_batches(state, subscription, task, target);
+        let deliver = || subscription.interrupt.scope(|| deliver_batches(state, subscription, task, target));
         catch_unwind(AssertUnwindSafe(deliver)).unwrap_or_else(report_panic)
     });
-    let save = || save_cursor(state, subscription, task);
+    let save = || subscription.interrupt.for_save().scope(|| save_cursor(state, subscription, task));
     match catch_unwind(AssertUnwindSafe(save)).map_err(report_panic).flatten() {
         Ok(()) => outcome,
         Err(failure) => {
@@ -157,6 +157,10 @@ fn deliver_batches(
         }
         if subscription.is_supervised() && !has_delivered && has_cursor_moved(feed, subscription, task) {
             return displace(subscription);
+        }
+        // The cancellation may have interrupted that check.
+        if subscription.is_cancelled() {
+            return Outcome::Terminated(Termination::Closed);
         }
         let (count, last) = match invoke_callback(subscription, task, records) {
             Ok(consumed) => consumed,
@@ -222,7 +226,8 @@ fn check_first_cursor(
 /// Returns whether someone else has moved the cursor. The next save would reveal this only after a turn had been
 /// delivered out of order, and never while the callback fails.
 fn has_cursor_moved(feed: &dyn Feed, subscription: &Subscription, task: &Task) -> bool {
-    let Start::Cursor(name) = &subscription.options.start else { return false };
+    // A consumer that advances the cursor itself must keep its lease, or a late advance would undo the rollback.
+    let Some(name) = subscription.cursor() else { return false };
     // If this request fails, the save still makes the same check.
     feed.cursor_state(subscription.stream, name).is_ok_and(|state| {
         state.generation != subscription.generation()
@@ -291,7 +296,7 @@ fn call_user_code<T>(origin: &str, call: impl FnOnce() -> Result<T, ConsumeError
         if *always_stops { Outcome::Abandoned(message) } else { Outcome::Rejected(message) }
     };
     // Formatting and dropping the error also run user code, so they happen inside `catch_unwind`.
-    catch_unwind(AssertUnwindSafe(|| call().map_err(classify))).unwrap_or_else(|payload| {
+    catch_unwind(AssertUnwindSafe(|| Interrupt::mask(call).map_err(classify))).unwrap_or_else(|payload| {
         Err(Outcome::Failed(Incident::CallbackFailure, describe_panic(origin, payload)))
     })
 }
@@ -310,6 +315,7 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
         Error::Closed => Outcome::Terminated(Termination::Closed),
         error if is_displacement(subscription, &error) => displace(subscription),
         Error::Deleted { .. } => stop_deleted(subscription),
+        _ if subscription.is_cancelled() => Outcome::Terminated(Termination::Closed),
         error if error.is_unavailable() => Outcome::Unreachable(error.to_string()),
         // An operator may fix the file, and the cancellation belongs to the caller of an inline delivery.
         error @ (Error::Io { .. } | Error::Cancelled) => Outcome::Unreadable(error.to_string()),

@@ -19,6 +19,9 @@ use crate::sync::atomic::Ordering;
 /// Dropping it unsubscribes, and blocks until a running callback has returned and been dropped. The callback
 /// must therefore not be waiting for the dropping thread. A callback may drop any subscription of its own log,
 /// because a drop that would deadlock there only prevents further calls.
+///
+/// The drop also waits for the cursor to be saved. If a remote log does not respond within three seconds, the
+/// subscription logs that and ends anyway.
 #[must_use = "dropping a `Subscription` ends it; keep it, or call `detach`"]
 pub struct Subscription {
     hub: SharedHub,
@@ -92,6 +95,11 @@ impl Subscription {
     /// stream, moved the cursor or purged the next record. That is not reported as a failure.
     pub(crate) fn is_displaced(&self) -> bool {
         self.shared.displaced.load(Ordering::SeqCst)
+    }
+
+    /// Returns the interrupt that is raised when the subscription is cancelled.
+    pub(crate) fn interrupt(&self) -> &super::Interrupt {
+        &self.shared.interrupt
     }
 
     /// Prevents further calls of the callback, without waiting for a running one.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::reports::{ReportHook, Reporter};
-use super::{ConsumeError, Incarnation, SubscriptionId};
+use super::{ConsumeError, Incarnation, Interrupt, SubscriptionId};
 use crate::error::{Error, Result};
 use crate::ids::SeqId;
 use crate::log::Record;
@@ -100,6 +100,8 @@ pub(crate) struct Supervision {
     /// The incarnation of the stream whose records the callback expects.
     pub(crate) incarnation: Incarnation,
     pub(crate) reporter: Arc<Reporter>,
+    /// Raised when the supervisor stops, which cannot cancel a subscription that is still starting.
+    pub(crate) interrupt: Interrupt,
 }
 
 impl SubscribeOptions {
@@ -294,9 +296,10 @@ impl SubscribeOptions {
         self.purge
     }
 
-    /// Removes and returns the ID.
-    pub(crate) fn take_id(&mut self) -> Option<SubscriptionId> {
-        self.id.take()
+    /// Returns the options of the subscription that stands for a consumer of all streams, which has its ID.
+    pub(crate) fn for_anchor(&self) -> SubscribeOptions {
+        let options = SubscribeOptions::from(self.start.clone()).delivery(Delivery::Threaded);
+        SubscribeOptions { id: self.id.clone(), on_report: self.on_report, ..options }
     }
 
     /// Returns the delay after `failures` consecutive failures.
@@ -386,6 +389,7 @@ pub struct PullOptions {
     pub(super) end: Option<SeqId>,
     pub(super) limits: BatchLimits,
     pub(super) allow_unsynced: bool,
+    pub(super) on_report: Option<ReportHook>,
 }
 
 impl PullOptions {
@@ -393,6 +397,14 @@ impl PullOptions {
     #[must_use]
     pub fn new() -> Self {
         PullOptions::default()
+    }
+
+    /// Also passes the reports of an outage to `hook`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_report(mut self, hook: ReportHook) -> Self {
+        self.on_report = Some(hook);
+        self
     }
 
     /// Sets the start. See [`SubscribeOptions::start`].

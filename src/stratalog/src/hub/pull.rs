@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::options::{BatchLimits, PullOptions, Start};
 use super::reader::{BatchReader, Records};
 use super::state::SharedHub;
-use super::{Incarnation, lock_order};
+use super::{Incarnation, Incident, Reporter, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
@@ -69,7 +69,7 @@ impl Pull {
             is_caught_up: false,
             wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),
-            waker: Arc::new(PullWaker::new(state.next_key())),
+            waker: Arc::new(PullWaker::new(state.next_key(), name.clone(), Reporter::new(options.on_report))),
             incarnation,
             _lease: lease,
             state,
@@ -253,6 +253,8 @@ impl Drop for Registration<'_> {
 /// Wakes the thread or async task that is waiting on a [`Pull`].
 pub(super) struct PullWaker {
     pub(super) key: u64,
+    stream: StreamName,
+    reporter: Reporter,
     state: OrderedMutex<WakerState>,
     woken: Condvar,
 }
@@ -264,9 +266,14 @@ struct WakerState {
 }
 
 impl PullWaker {
-    fn new(key: u64) -> Self {
+    fn new(key: u64, stream: StreamName, reporter: Reporter) -> Self {
         let state = OrderedMutex::new(lock_order::WAKER, WakerState::default());
-        PullWaker { key, state, woken: Condvar::new() }
+        PullWaker { key, stream, reporter, state, woken: Condvar::new() }
+    }
+
+    /// Reports that the backend cannot learn of new records, so that no wakeup will come.
+    pub(super) fn report_outage(&self, error: &str) {
+        self.reporter.report(Incident::LogFailure, &format!("pull-{}", self.key).into(), &self.stream, error);
     }
 
     pub(super) fn wake(&self) {
@@ -321,7 +328,7 @@ mod tests {
 
     #[test]
     fn wakeup_before_wait_is_not_lost() {
-        let waker = PullWaker::new(1);
+        let waker = PullWaker::new(1, "orders".into(), Reporter::default());
         waker.reset();
         waker.wake();
         assert!(!waker.register(Waker::noop()));

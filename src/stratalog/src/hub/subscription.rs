@@ -10,7 +10,7 @@ use super::reader::BatchReader;
 use super::reports::{Incident, Reporter};
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
-use super::{Feed, Incarnation, lock_order};
+use super::{Feed, Incarnation, Interrupt, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::Record;
@@ -177,7 +177,9 @@ pub(super) struct Subscription {
     /// Set by each commit to the stream and cleared before each read.
     pub(super) notified: AtomicBool,
     /// Once set, the callback must not be called again.
-    cancelled: AtomicBool,
+    cancelled: Arc<AtomicBool>,
+    /// Raised when the subscription is cancelled, or its supervisor stops.
+    pub(super) interrupt: Interrupt,
     /// See [`is_displaced`](super::Subscription::is_displaced).
     pub(super) displaced: AtomicBool,
     reporter: Arc<Reporter>,
@@ -299,6 +301,12 @@ impl Subscription {
             linger: None,
             purges: options.purge.then(Purges::new),
         });
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let interrupt = Interrupt::when({
+            let cancelled = Arc::clone(&cancelled);
+            let supervisor = options.supervision.as_ref().map(|supervision| supervision.interrupt.clone());
+            move || cancelled.load(Ordering::SeqCst) || supervisor.as_ref().is_some_and(Interrupt::is_raised)
+        });
         Subscription {
             key,
             id,
@@ -309,7 +317,8 @@ impl Subscription {
             options,
             displaced: AtomicBool::new(false),
             notified: AtomicBool::new(false),
-            cancelled: AtomicBool::new(false),
+            cancelled,
+            interrupt,
             termination: OnceLock::new(),
             position: AtomicU64::new(start.0),
             first_unstored: AtomicU64::new(u64::MAX),
@@ -468,6 +477,23 @@ impl Subscription {
     pub(super) fn report_stop(&self) {
         let error = self.progress.lock().last_error.clone().unwrap_or_default();
         self.reporter.report(Incident::Stop, &self.id, &self.name, &error);
+    }
+
+    /// Reports if the subscription ends with a position that it had yet to save.
+    pub(super) fn report_unsaved(&self) {
+        if let (Some(name), Some(seq_id)) = (self.cursor(), self.unsaved())
+            && !self.displaced.load(Ordering::SeqCst)
+        {
+            let message = format!(
+                "cursor {name:?} was not saved, so its next consumer may receive the records through SeqId {seq_id} again"
+            );
+            self.reporter.report(Incident::Stop, &self.id, &self.name, &message);
+        }
+    }
+
+    /// Reports that the backend cannot learn of new records.
+    pub(super) fn report_outage(&self, error: &str) {
+        self.reporter.report(Incident::LogFailure, &self.id, &self.name, error);
     }
 
     /// Returns the number of attempts that have failed since the last success.

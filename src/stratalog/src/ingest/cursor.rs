@@ -73,7 +73,8 @@ impl CollectionCursor {
     /// Durably moves the cursor back to a SeqId.
     ///
     /// A consumer that is already running fails with [`CursorReset`](crate::Error::CursorReset) at its next
-    /// advance. [`subscribe_all`](super::Ingest::subscribe_all) follows the rollback instead.
+    /// advance. [`subscribe_all`](super::Ingest::subscribe_all) follows the rollback instead, if it advances the cursor
+    /// for its consumer.
     ///
     /// # Errors
     /// Returns [`CursorNotFound`](crate::Error::CursorNotFound) if the cursor does not exist,

@@ -25,6 +25,9 @@ pub trait CommitObserver: Send + Sync {
     /// Called once per group commit, even if it added no records to any stream.
     fn log_advanced(&self);
 
+    /// Called every few seconds while a remote backend cannot learn of new commits.
+    fn unreachable(&self, _error: &str) {}
+
     /// Called when the log is closed.
     fn closed(&self);
 
@@ -83,6 +86,11 @@ impl Observers {
         let mut streams = Vec::new();
         for_each(&list, |observer| streams.extend(observer.watched_streams()));
         streams
+    }
+
+    pub(crate) fn unreachable(&self, error: &str) {
+        let list = Arc::clone(&self.list.read());
+        for_each(&list, |observer| observer.unreachable(error));
     }
 
     pub(crate) fn closed(&self) {

@@ -1,0 +1,168 @@
+//! Consumers without a deadline that lose their connection to the service, or to PostgreSQL if that is under test.
+
+use std::sync::mpsc;
+
+use parking_lot::Mutex;
+use stratalog::ingest::{Ingest, OperationRecord};
+use stratalog::{Incident, PermanentError, SeqId, Start, SubscribeOptions, SubscriptionState};
+use stratalog_client::ClientOptions;
+use testkit::wrapped::Gate;
+use testkit::{TIMEOUT, run_threads, wait_until, with_timeout};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use crate::proxy::{self, Network};
+use crate::support::*;
+
+/// The reports of all tests, each with the ID of its subscription.
+static REPORTS: Mutex<Vec<(String, Incident, String)>> = Mutex::new(Vec::new());
+
+struct Fixture {
+    /// The consumer's handle, which depends on `network`.
+    ingest: Ingest,
+    network: watch::Sender<Network>,
+    id: String,
+    _resources: (Runtime, Option<Daemon>, TestLog),
+}
+
+impl Fixture {
+    fn new(deadline: Option<std::time::Duration>) -> Fixture {
+        let log = TestLog::new();
+        let runtime = Runtime::new().unwrap();
+        let network = watch::Sender::new(Network::Up);
+        let proxy = |upstream| runtime.block_on(proxy::unreliable(upstream, network.subscribe()));
+        let (connect, daemon): (Box<dyn Fn() -> _>, _) = match log.url() {
+            #[cfg(feature = "postgres")]
+            Some(url) => {
+                log.open().close().unwrap();
+                let server = url.split(['@', '/']).find_map(|part| part.parse().ok()).unwrap();
+                let url = url.replace(&format!("{server}"), &proxy(server).to_string());
+                let options =
+                    stratalog_postgres::PostgresOptions::new().allow_single_node(true).connections(8);
+                (Box::new(move || options.clone().deadline(deadline).connect(&url)), None)
+            }
+            _ => {
+                let (daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+                let url = format!("http://{}", proxy(address));
+                (Box::new(move || ClientOptions::new().deadline(deadline).connect(&url)), Some(daemon))
+            }
+        };
+        Fixture { ingest: connect().unwrap(), network, id: new_id(), _resources: (runtime, daemon, log) }
+    }
+
+    fn options(&self) -> SubscribeOptions {
+        let options = SubscribeOptions::from(Start::cursor("c")).purge(true).id(self.id.as_str());
+        options
+            .on_report(|incident, id, _, error| REPORTS.lock().push((id.to_string(), incident, error.into())))
+    }
+
+    fn append(&self, name: &str) -> SeqId {
+        self.ingest.submit_embedding(name, &OperationRecord::delete("a")).unwrap()
+    }
+
+    fn has_reported(&self, expected: Incident, text: &str) -> bool {
+        let reports = REPORTS.lock();
+        let mut own = reports.iter().filter(|(id, ..)| id.starts_with(&self.id));
+        own.any(|(_, incident, error)| *incident == expected && error.contains(text))
+    }
+
+    /// Starts a consumer of the collection "a", or of all collections, whose callback passes through `sink`.
+    fn consume(&self, all: bool, sink: &Gate) -> Box<dyn Send> {
+        let sink = sink.clone();
+        let pass = move || {
+            sink.pass();
+            Ok(())
+        };
+        if all {
+            Box::new(self.ingest.subscribe_all(self.options(), move |_, _| pass()).unwrap())
+        } else {
+            Box::new(self.ingest.subscribe("a", self.options(), move |_| pass()).unwrap())
+        }
+    }
+
+    /// Ends a consumer, either by itself or with its log.
+    fn stop(&self, consumer: Box<dyn Send>, closes: bool) {
+        let ingest = self.ingest.clone();
+        with_timeout(move || {
+            if closes {
+                ingest.close().unwrap();
+            }
+            drop(consumer);
+        });
+    }
+}
+
+/// Each case gives the outage, whether the consumer has all collections, and whether the log is closed to stop it.
+const CASES: [(Network, bool, bool); 4] = [
+    (Network::Down, true, false),
+    (Network::Down, false, true),
+    (Network::Silent, true, true),
+    (Network::Silent, false, false),
+];
+
+fn for_each_case(test: impl Fn(&Fixture, (Network, bool, bool)) + Sync) {
+    run_threads(CASES.len() as u64, |n| test(&Fixture::new(None), CASES[n as usize]));
+}
+
+#[test]
+fn idle_consumer_reports_an_outage_and_stops() {
+    for_each_case(|fixture, (outage, all, closes)| {
+        let consumer = fixture.consume(all, &Gate::default());
+        fixture.network.send_replace(outage);
+        wait_until("it is reported", || fixture.has_reported(Incident::LogFailure, "cannot reach"));
+        fixture.stop(consumer, closes);
+        assert!(!fixture.has_reported(Incident::Stop, ""));
+    });
+}
+
+#[test]
+fn starting_consumer_stops() {
+    for_each_case(|fixture, (outage, _, closes)| {
+        (0..50).for_each(|n| _ = fixture.append(&format!("tenant-{n}")));
+        let network = fixture.network.clone();
+        let consumer = fixture.ingest.subscribe_all(fixture.options(), move |_, _| {
+            network.send_replace(outage);
+            Ok(())
+        });
+        wait_until("the outage begins", || *fixture.network.borrow() == outage);
+        fixture.stop(Box::new(consumer.unwrap()), closes);
+    });
+}
+
+#[test]
+fn busy_consumer_stops_and_reports_its_unsaved_cursor() {
+    for_each_case(|fixture, (outage, all, closes)| {
+        fixture.append("a");
+        let sink = Gate::default();
+        sink.close();
+        let consumer = fixture.consume(all, &sink);
+        sink.wait_until_blocked();
+        fixture.network.send_replace(outage);
+        sink.open();
+        fixture.stop(consumer, closes);
+        assert!(fixture.has_reported(Incident::Stop, "was not saved"));
+    });
+}
+
+#[test]
+fn turn_that_ends_in_an_outage_is_saved_afterwards() {
+    let fixture = Fixture::new(Some(std::time::Duration::from_secs(10)));
+    let appended = [(); 3].map(|()| fixture.append("a"));
+    let network = fixture.network.clone();
+    let (tx, rx) = mpsc::channel();
+    let subscription = fixture.ingest.subscribe("a", fixture.options().max_batch_records(1), move |batch| {
+        tx.send(batch[0].seq_id)?;
+        if batch[0].seq_id == appended[2] {
+            network.send_replace(Network::Down);
+            return Err(PermanentError::new("no such tenant").into());
+        }
+        Ok(())
+    });
+    let subscription = subscription.unwrap();
+    assert_eq!(appended.map(|_| rx.recv_timeout(TIMEOUT).unwrap()), appended);
+    wait_until("a failure is recorded", || subscription.status().failures > 0);
+    fixture.network.send_replace(Network::Up);
+    wait_until("it stops", || subscription.status().state == SubscriptionState::Stopped);
+    assert_eq!(rx.iter().count(), 0);
+    assert_eq!(fixture.ingest.collection("a").cursor("c").backlog().unwrap(), 1);
+}

@@ -1,0 +1,86 @@
+//! Lets a consumer stop while its requests are waiting out an outage.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::sync::thread_local;
+
+/// How long a consumer that is stopping waits for a save of its cursor.
+const SAVE_GRACE: Duration = Duration::from_secs(3);
+
+thread_local! {
+    static CURRENT: RefCell<Option<Interrupt>> = const { RefCell::new(None) };
+}
+
+/// The condition under which a thread stops waiting for a remote backend, whatever its deadline.
+///
+/// A [`Cancellation`](crate::ingest::Cancellation) keeps a write from starting, but waits for its outcome. An interrupt
+/// does the opposite: a request starts even if the interrupt is raised, and is abandoned if it takes too long.
+#[derive(Clone)]
+pub struct Interrupt {
+    condition: Arc<dyn Fn() -> bool + Send + Sync>,
+    grace: Duration,
+}
+
+impl Interrupt {
+    /// The interval at which a waiting request checks its interrupt.
+    pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+    /// Creates an interrupt that is raised once `condition` holds. The condition must not block.
+    pub fn when(condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Interrupt { condition: Arc::new(condition), grace: Duration::ZERO }
+    }
+
+    /// Returns an interrupt with the same condition, which leaves a request three more seconds to save a cursor.
+    #[must_use]
+    pub fn for_save(&self) -> Self {
+        Interrupt { grace: SAVE_GRACE, ..self.clone() }
+    }
+
+    /// Returns the interrupt of the innermost [`scope`](Self::scope) on this thread.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
+    }
+
+    /// Runs `call` with this interrupt as the [`current`](Self::current) one.
+    pub fn scope<T>(&self, call: impl FnOnce() -> T) -> T {
+        Self::with_current(Some(self.clone()), call)
+    }
+
+    /// Runs `call` without an interrupt.
+    pub(super) fn mask<T>(call: impl FnOnce() -> T) -> T {
+        Self::with_current(None, call)
+    }
+
+    fn with_current<T>(interrupt: Option<Self>, call: impl FnOnce() -> T) -> T {
+        struct Restore(Option<Interrupt>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                let _ = CURRENT.try_with(|current| current.replace(self.0.take()));
+            }
+        }
+        let _restore = CURRENT.try_with(|current| Restore(current.replace(interrupt)));
+        call()
+    }
+
+    /// Returns whether the condition holds.
+    #[must_use]
+    pub fn is_raised(&self) -> bool {
+        (self.condition)()
+    }
+
+    /// Returns how long a request may continue after it has found the interrupt raised.
+    #[must_use]
+    pub fn grace(&self) -> Duration {
+        self.grace
+    }
+}
+
+impl fmt::Debug for Interrupt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Interrupt").field("grace", &self.grace).finish_non_exhaustive()
+    }
+}
