@@ -11,6 +11,7 @@ use stratalog::{Appended, StreamId};
 use crate::batch::Batch;
 use crate::callback::Interrupt;
 use crate::errors::exception;
+use crate::follower::Followers;
 use crate::pending::Pending;
 use crate::pool::{self, Pool};
 use crate::store::Stream;
@@ -25,6 +26,7 @@ pub(crate) struct Handle {
     pub(crate) ingest: Ingest,
     /// Runs the reads of asynchronous code.
     pub(crate) reads: Pool,
+    pub(crate) followers: Followers,
     /// The streams with inline subscriptions. An entry expires when the last one ends.
     inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
     /// The results of `subscribe_all`, by ID. Dropping one waits for its callbacks, which need the GIL.
@@ -34,7 +36,13 @@ pub(crate) struct Handle {
 impl Handle {
     pub(crate) fn new(ingest: Ingest) -> PyResult<Arc<Self>> {
         let reads = Pool::new(MAX_READ_THREADS)?;
-        Ok(Arc::new(Handle { ingest, reads, inline: Mutex::default(), subscriptions: Mutex::default() }))
+        Ok(Arc::new(Handle {
+            ingest,
+            reads,
+            followers: Followers::default(),
+            inline: Mutex::default(),
+            subscriptions: Mutex::default(),
+        }))
     }
 
     pub(crate) fn subscriptions(&self) -> MutexGuard<'_, HashMap<String, Arc<Subscriptions>>> {

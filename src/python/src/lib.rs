@@ -6,7 +6,9 @@
 mod batch;
 mod callback;
 mod chroma;
+mod cursor;
 mod errors;
+mod follower;
 mod handle;
 mod interpreter;
 mod location;
@@ -35,6 +37,8 @@ mod native {
     use super::callback::is_in_callback;
     #[pymodule_export]
     use super::chroma::ChromaCodec;
+    #[pymodule_export]
+    use super::cursor::Cursor;
     #[pymodule_export]
     use super::interpreter::{begin_exit, is_thread_abandoned, set_main_thread};
     #[pymodule_export]

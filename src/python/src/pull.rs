@@ -6,11 +6,11 @@ use std::vec;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use stratalog::ingest::CollectionCursor;
 use stratalog::{Error as LogError, PullOptions, Record, SeqId, Start, StreamName, ingest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::errors::{decode_error, exception, invalid_argument};
+use crate::follower::Follower;
 use crate::handle::Handle;
 use crate::pending::Pending;
 use crate::process::ProcessLocal;
@@ -18,7 +18,28 @@ use crate::records::Records;
 
 /// Reads a collection in batches, first existing records and then new ones.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Pull(ProcessLocal<(Arc<Mutex<ReaderState>>, Arc<Handle>)>);
+pub(crate) struct Pull(ProcessLocal<Reader>);
+
+struct Reader {
+    /// A call that has been cancelled may still be using this.
+    state: Arc<Mutex<ReaderState>>,
+    follower: Option<Arc<Follower>>,
+    handle: Arc<Handle>,
+}
+
+impl Reader {
+    fn stop(&self) {
+        // The follower logs a failure.
+        let _ = self.follower.as_deref().map(Follower::stop);
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        // This precedes the drop of `state`, whose lease keeps the save from undoing a rollback.
+        self.stop();
+    }
+}
 
 struct ReaderState {
     pull: stratalog::Pull,
@@ -26,37 +47,45 @@ struct ReaderState {
     buffer: vec::IntoIter<Record>,
     /// A decode error, deferred so that the preceding records could be returned first.
     deferred_error: Option<PyErr>,
-    /// The cursor to advance past a batch once the next one is requested.
-    cursor: Option<CollectionCursor>,
-    /// The last record that has been returned, unless the cursor has already passed it.
+    /// Set if the reader advances a cursor.
+    follower: Option<Arc<Follower>>,
+    /// The end of the last batch, which counts as consumed once the next one is requested.
     returned: Option<SeqId>,
 }
 
 impl ReaderState {
     /// Returns the next batch without waiting. The inner error is that of a record that cannot be decoded.
     fn try_next(&mut self) -> ingest::Result<PyResult<Records>> {
-        self.advance_cursor()?;
+        let Some(follower) = self.follower.clone() else { return self.read() };
+        if let Some(returned) = self.returned {
+            follower.consume(returned).map_err(|error| self.explain(error))?;
+        }
+        let result = self.read();
+        self.returned = result.iter().flatten().find_map(|records| Some(records.0.last()?.seq_id));
+        match result {
+            _ if self.returned.is_some() => {}
+            Ok(Ok(_)) => follower.save().map_err(|error| self.explain(error))?,
+            // The reader may not report its error twice, whereas a failed save is repeated.
+            _ => _ = follower.save(),
+        }
+        result
+    }
+
+    fn read(&mut self) -> ingest::Result<PyResult<Records>> {
         if self.deferred_error.is_none() && self.buffer.len() == 0 {
             self.buffer = self.pull.next_batch(Some(Duration::ZERO))?.into_iter();
         }
-        let records = self.decode();
-        self.returned = records.as_ref().ok().and_then(|records| Some(records.0.last()?.seq_id));
-        Ok(records)
+        Ok(self.decode())
     }
 
-    fn advance_cursor(&mut self) -> ingest::Result<()> {
-        let (Some(cursor), Some(returned)) = (&self.cursor, self.returned) else { return Ok(()) };
-        match cursor.advance(returned) {
-            // Someone else may have advanced the cursor further.
-            Ok(_) | Err(ingest::Error::Log(LogError::CursorDirection { .. })) => self.returned = None,
-            // Unlike the cursor, the reader can tell whether the collection was deleted.
-            Err(error @ ingest::Error::Log(LogError::CursorReset { .. })) => {
-                self.pull.check_not_deleted()?;
-                return Err(error);
+    /// Replaces the error of a save if the collection was deleted, which only the reader can tell.
+    fn explain(&self, error: ingest::Error) -> ingest::Error {
+        match error {
+            ingest::Error::Log(LogError::CursorReset { .. }) => {
+                self.pull.check_not_deleted().map_or_else(Into::into, |()| error)
             }
-            Err(error) => return Err(error),
+            error => error,
         }
-        Ok(())
     }
 
     fn decode(&mut self) -> PyResult<Records> {
@@ -91,21 +120,27 @@ pub(crate) struct Range {
 impl Range {
     pub(crate) fn open(self, handle: &Handle) -> ingest::Result<stratalog::Pull> {
         let Range { stream, start, end, max_records, allow_unsynced } = self;
+        if matches!(start, Start::Cursor(_)) {
+            handle.followers.save(Some(stream.id()));
+        }
         let options = PullOptions::new().start(start).end(end.map(SeqId)).max_batch_records(max_records);
-        handle.ingest.collection(stream).pull(options.allow_unsynced(allow_unsynced))
+        handle
+            .ingest
+            .collection(stream)
+            .pull(options.allow_unsynced(allow_unsynced).on_report(crate::callback::report))
     }
 }
 
 impl Pull {
-    pub(crate) fn new(pull: stratalog::Pull, cursor: Option<CollectionCursor>, handle: Arc<Handle>) -> Self {
+    pub(crate) fn new(pull: stratalog::Pull, follower: Option<Arc<Follower>>, handle: Arc<Handle>) -> Self {
         let state = ReaderState {
             pull,
             buffer: Vec::new().into_iter(),
             deferred_error: None,
-            cursor,
+            follower: follower.clone(),
             returned: None,
         };
-        Pull(ProcessLocal::new((Arc::new(Mutex::new(state)), handle)))
+        Pull(ProcessLocal::new(Reader { state: Arc::new(Mutex::new(state)), follower, handle }))
     }
 
     /// Opens a reader without blocking. If it reads only new records, it sees all later asynchronous appends.
@@ -130,6 +165,7 @@ impl Pull {
             }
             (_, None) => None,
         };
+        let follower = cursor.map(|cursor| handle.followers.add(range.stream.clone(), cursor));
         if range.start == Start::Now
             && let Some(log) = handle.ingest.log().filter(|_| handle.ingest.admin().is_nonblocking())
         {
@@ -140,15 +176,15 @@ impl Pull {
         let open = move || opener.refresh().and_then(|()| range.open(&opener));
         Ok(if is_now {
             let opened = handle.ingest.admin().in_order(Box::new(open)).map_err(exception)?;
-            Pending::new(async move { Ok(Pull::new(opened.await.map_err(exception)?, cursor, handle)) })
+            Pending::new(async move { Ok(Pull::new(opened.await.map_err(exception)?, follower, handle)) })
         } else {
             let opened = handle.reads.run(open);
-            Pending::new(async move { Ok(Pull::new(opened.await?.map_err(exception)?, cursor, handle)) })
+            Pending::new(async move { Ok(Pull::new(opened.await?.map_err(exception)?, follower, handle)) })
         })
     }
 
     fn lock(&self) -> PyResult<(OwnedMutexGuard<ReaderState>, &Arc<Handle>)> {
-        let (state, handle) = self.0.get()?;
+        let Reader { state, handle, .. } = self.0.get()?;
         let busy = |_| PyRuntimeError::new_err("the reader is in use by another call");
         Ok((Arc::clone(state).try_lock_owned().map_err(busy)?, handle))
     }
@@ -160,6 +196,13 @@ impl Pull {
     fn try_next(&self, py: Python<'_>) -> PyResult<Records> {
         let (mut state, handle) = self.lock()?;
         handle.run(py, move |_| state.try_next())?
+    }
+
+    /// Saves the cursor as dropping the reader would, and blocks until then.
+    fn stop(&self, py: Python<'_>) -> PyResult<()> {
+        let reader = self.0.get()?;
+        py.detach(|| reader.stop());
+        Ok(())
     }
 
     /// Waits for the next batch. It is empty at the end of the range. Cancelling the result may lose a batch.

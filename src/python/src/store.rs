@@ -15,6 +15,7 @@ use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, 
 
 use crate::batch::Batch;
 use crate::callback::Callback;
+use crate::cursor::{Cursor, CursorTuple, cursor_tuple};
 use crate::errors::{exception, invalid_argument, unexpected_value};
 use crate::handle::{AppendedTuple, Handle, appended_tuple};
 use crate::location::{Directory, reject_postgres};
@@ -30,9 +31,6 @@ use crate::{interpreter, options};
 /// An open log and its subscriptions. `stratalog.Log` and `stratalog.Ingest` both wrap this class.
 #[pyclass(frozen, weakref, module = "stratalog._native")]
 pub(crate) struct Store(ProcessLocal<Arc<Handle>>);
-
-/// A cursor's name, SeqId and log offset.
-type CursorTuple = (String, u64, u64);
 
 /// A collection, the state of its subscription, its lag in records, its last error and whether it waits for a worker.
 type ProgressTuple = (Stream, String, u64, Option<String>, bool);
@@ -198,6 +196,7 @@ impl Store {
         let consume = move |records: &[LogRecord]| consume.call(&name, (Records(records.to_vec()),));
         let interrupt = interrupt.clone();
         handle.run_delivering(py, stream.0.id(), move |handle| {
+            handle.followers.save(Some(stream.0.id()));
             let id = handle.ingest.collection(stream.0).subscribe(options, consume)?.detach();
             let result = interrupt.map_or(Ok(()), |interrupt| interrupt.check());
             // An interrupted caller never receives the ID, so it could not end the subscription.
@@ -226,6 +225,7 @@ impl Store {
         })?;
         let consume = Callback::new(function, None);
         handle.run(py, move |handle| {
+            handle.followers.save(None);
             let subscriptions = handle.ingest.subscribe_all(options, move |name, records| {
                 consume.call(name, (Stream(name.clone()), Records(records.to_vec())))
             })?;
@@ -319,28 +319,8 @@ impl Store {
         })
     }
 
-    fn open_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).open()).map(cursor_tuple)
-    }
-
-    fn advance_cursor(&self, py: Python<'_>, stream: Stream, name: String, to: u64) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).advance(SeqId(to)))
-            .map(cursor_tuple)
-    }
-
-    fn rollback_cursor(
-        &self,
-        py: Python<'_>,
-        stream: Stream,
-        name: String,
-        to: u64,
-    ) -> PyResult<CursorTuple> {
-        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).rollback(SeqId(to)))
-            .map(cursor_tuple)
-    }
-
-    fn drop_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<bool> {
-        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).remove())
+    fn cursor_handle(&self, stream: Stream, name: String) -> PyResult<Cursor> {
+        Ok(Cursor::new(self.handle()?, &stream.0, name))
     }
 
     /// Returns the named cursor, or raises `CursorNotFoundError`.
@@ -368,10 +348,6 @@ impl Store {
 
     fn attributes(&self, py: Python<'_>, stream: Stream) -> PyResult<BTreeMap<String, Vec<u8>>> {
         self.run(py, move |ingest| ingest.collection(stream.0).attributes())
-    }
-
-    fn backlog(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<u64> {
-        self.run(py, move |ingest| ingest.collection(stream.0).cursor(&name).backlog())
     }
 
     /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
@@ -429,6 +405,7 @@ impl Store {
     fn close(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let handle = Arc::clone(self.handle()?);
         let close = move || {
+            handle.followers.stop();
             let result = handle.ingest.close();
             handle.release_subscriptions();
             result
@@ -524,8 +501,4 @@ impl<'py> IntoPyObject<'py> for Stream {
             None => Uuid(self.0.id()).into_bound_py_any(py),
         }
     }
-}
-
-fn cursor_tuple(cursor: stratalog::Cursor) -> CursorTuple {
-    (cursor.name, cursor.seq_id.0, cursor.log_offset.0)
 }

@@ -5,13 +5,14 @@ import io
 import subprocess
 import sys
 import threading
+import time
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import pytest
-from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, errors
+from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, connect, errors
 
 from .conftest import TIMEOUT, service, wait_until
 
@@ -193,6 +194,89 @@ def test_follow_advances_its_cursor(ingest: Ingest, advance: bool | None, counts
     for count in counts:
         end = notes.append(ids(*"0123456789"))[-1]
         assert len(follow(notes, "c", end, max_batch_records=4, advance_cursor=advance)) == count
+
+
+def test_follow_saves_once_for_each_turn(tmp_path: Path) -> None:
+    with Ingest(tmp_path) as ingest:
+        notes = ingest.collection("notes")
+        end = notes.append(ids(*map(str, range(300))))[-1]
+
+        async def positions() -> set[int]:
+            return {notes.cursors()[0].log_offset async for _ in notes.follow("c", end, max_batch_records=1)}
+
+        start = time.monotonic()
+        assert len(asyncio.run(positions())) <= 1 + (time.monotonic() - start) / 0.1
+        assert notes.cursors()[0].seq_id == end
+
+
+@pytest.mark.parametrize("stop", ["release", "aclose", "close", "follow"])
+def test_follow_repeats_only_the_batch_at_which_it_stops(tmp_path: Path, stop: str) -> None:
+    async def main(ingest: Ingest) -> None:
+        notes = ingest.collection("notes")
+        notes.append(ids(*"abcdef"))
+        batches = notes.follow("c", max_batch_records=1)
+        async for batch in batches:
+            if batch.ids == ["d"]:
+                break
+        if stop == "release":
+            del batches
+        elif stop == "aclose":
+            await batches.aclose()
+        elif stop == "close":
+            ingest.close()
+            notes = Ingest(tmp_path).collection("notes")
+        else:
+            assert (await anext(notes.follow("c"))).ids == ["d", "e", "f"]
+        assert notes.cursors()[0].log_offset == 3
+
+    with Ingest(tmp_path) as ingest:
+        asyncio.run(main(ingest))
+
+
+def test_opened_cursor_does_not_undo_a_rollback(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    first, last = notes.append(ids("a", "b"))
+    old, new = notes.cursor("c"), notes.cursor("c")
+    old.open()
+    old.advance(first)
+    new.rollback(0)
+    new.open()
+    with pytest.raises(errors.CursorResetError):
+        old.advance(last)
+    assert old.open().seq_id == 0
+    assert old.advance(last).seq_id == last
+
+
+def test_late_advance_does_not_end_a_replay(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    with ingest.subscribe_all(lambda name, records: None, "c", advance_cursor=False) as indexer:
+        [saving] = notes.append(ids("a"))
+        assert indexer.wait_for("notes", saving, TIMEOUT)
+        notes.cursor("c").rollback(0)
+        assert indexer.wait_for("notes", notes.append(ids("b"))[0], TIMEOUT)
+        with pytest.raises(errors.CursorResetError):
+            notes.cursor("c").advance(saving)
+    assert notes.cursor("c").backlog() == 2
+
+
+def test_consumers_log_an_outage_and_stop(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    entered, release = threading.Event(), threading.Event()
+
+    def consume(records: Records) -> None:
+        entered.set()
+        release.wait(TIMEOUT)
+
+    with service(tmp_path) as address:
+        ingest = connect(address, deadline=None)
+        [last] = ingest.collection("notes").append(ids("a"))
+        idle = ingest.subscribe_all(lambda name, records: None, "idle", id="idle")
+        assert idle.wait_for("notes", last, TIMEOUT)
+        busy = ingest.collection("notes").subscribe(consume, "busy")
+        assert entered.wait(TIMEOUT)
+    with ingest, idle, busy:
+        wait_until(lambda: any("idle" in line and "cannot reach" in line for line in caplog.messages))
+        release.set()
+    assert 'cursor "busy" was not saved' in caplog.text
 
 
 def test_follow_advances_only_when_the_next_batch_is_requested(ingest: Ingest) -> None:

@@ -131,8 +131,8 @@ class StreamCursor:
     """A handle to a named cursor, which stores a consumer's position. Purges never pass it."""
 
     def __init__(self, store: _native.Store, stream: StreamName, name: str) -> None:
-        self._store = store
-        self._stream = stream
+        self._store = store  # The log is closed at exit only if this object still exists.
+        self._cursor = store.cursor_handle(stream, name)
         self.name = name
 
     def open(self) -> Cursor:
@@ -140,24 +140,24 @@ class StreamCursor:
 
         :meth:`advance` then detects any later rollback. Starting from a cursor's name does the same.
         """
-        return Cursor(*self._store.open_cursor(self._stream, self.name))
+        return Cursor(*self._cursor.open())
 
     def advance(self, to: int) -> Cursor:
         """Durably move the cursor forward to a SeqId, creating it if necessary.
 
         Raises:
             CursorResetError: The cursor was rolled back or removed while it was in use, or it has ever been
-                rolled back and was not opened. End the consumer, and start again from the cursor or from
-                :meth:`open`.
+                rolled back and was not opened. End the consumer, release the other handles that opened the
+                cursor earlier, and start again from the cursor or from :meth:`open`.
         """
-        return Cursor(*self._store.advance_cursor(self._stream, self.name, to))
+        return Cursor(*self._cursor.advance(to))
 
     def rollback(self, to: int) -> Cursor:
         """Move the cursor back to a SeqId, which must not precede the purge point.
 
         The cursor must be opened again before it can advance.
         """
-        return Cursor(*self._store.rollback_cursor(self._stream, self.name, to))
+        return Cursor(*self._cursor.rollback(to))
 
     def remove(self) -> bool:
         """Remove the cursor so that it no longer blocks purging, and return whether it existed.
@@ -166,11 +166,11 @@ class StreamCursor:
             InvalidArgumentError: The cursor belongs to ``subscribe_all``, which would lose its position in
                 the collection. Remove such a cursor with ``retire_cursor``.
         """
-        return self._store.drop_cursor(self._stream, self.name)
+        return self._cursor.remove()
 
     def backlog(self) -> int:
         """Return the number of records after the cursor, or in the stream if the cursor does not exist."""
-        return self._store.backlog(self._stream, self.name)
+        return self._cursor.backlog()
 
 
 class BaseStream:

@@ -269,9 +269,10 @@ class Collection(BaseStream):
         See ``subscribe`` for ``start``, which is resolved when the iteration begins. After a timeout, a
         cancellation or a ``RetryError``, the same iterator continues without losing records.
 
-        If ``start`` is a cursor, it advances past a batch when the next one is requested or the range ends. A
-        batch after which you leave the loop is therefore delivered again. Pass ``advance_cursor=False`` if you
-        save your work later, and advance the cursor yourself.
+        If ``start`` is a cursor, a batch counts as consumed when the next one is requested or the range ends. A
+        batch after which you leave the loop is therefore delivered again. The cursor is saved when the iterator
+        has caught up, about every 100 ms while it is behind, and when it is released or the log is closed. Pass
+        ``advance_cursor=False`` if you save your work later, and advance the cursor yourself.
 
         Raises:
             DeletedError: ``start`` is a cursor, and the collection was deleted.

@@ -1,0 +1,63 @@
+//! The handle to a named cursor.
+
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+use stratalog::ingest::{self, CollectionCursor};
+use stratalog::{SeqId, StreamId, StreamName};
+
+use crate::handle::Handle;
+use crate::process::ProcessLocal;
+
+/// A cursor's name, SeqId and log offset.
+pub(crate) type CursorTuple = (String, u64, u64);
+
+/// A cursor, which remembers that it was opened so that its advances cannot undo a later rollback.
+#[pyclass(frozen, module = "stratalog._native")]
+pub(crate) struct Cursor(ProcessLocal<(CollectionCursor, StreamId, Arc<Handle>)>);
+
+impl Cursor {
+    pub(crate) fn new(handle: &Arc<Handle>, stream: &StreamName, name: String) -> Self {
+        let cursor = handle.ingest.collection(stream).cursor(name);
+        Cursor(ProcessLocal::new((cursor, stream.id(), Arc::clone(handle))))
+    }
+
+    fn run<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&CollectionCursor) -> ingest::Result<T> + Send + 'static,
+    ) -> PyResult<T> {
+        let (cursor, stream, handle) = self.0.get()?.clone();
+        handle.run(py, move |handle| {
+            handle.followers.save(Some(stream));
+            call(&cursor)
+        })
+    }
+}
+
+#[pymethods]
+impl Cursor {
+    fn open(&self, py: Python<'_>) -> PyResult<CursorTuple> {
+        self.run(py, CollectionCursor::open).map(cursor_tuple)
+    }
+
+    fn advance(&self, py: Python<'_>, to: u64) -> PyResult<CursorTuple> {
+        self.run(py, move |cursor| cursor.advance(SeqId(to))).map(cursor_tuple)
+    }
+
+    fn rollback(&self, py: Python<'_>, to: u64) -> PyResult<CursorTuple> {
+        self.run(py, move |cursor| cursor.rollback(SeqId(to))).map(cursor_tuple)
+    }
+
+    fn remove(&self, py: Python<'_>) -> PyResult<bool> {
+        self.run(py, CollectionCursor::remove)
+    }
+
+    fn backlog(&self, py: Python<'_>) -> PyResult<u64> {
+        self.run(py, CollectionCursor::backlog)
+    }
+}
+
+pub(crate) fn cursor_tuple(cursor: stratalog::Cursor) -> CursorTuple {
+    (cursor.name, cursor.seq_id.0, cursor.log_offset.0)
+}
