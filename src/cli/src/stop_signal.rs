@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
+use stratalog::backend::Interrupt;
 
 use crate::error::CliError;
 
@@ -32,6 +33,12 @@ impl StopSignal {
                 .map_err(|error| CliError::failed(format!("failed to handle signal {signal}: {error}")))?;
         }
         Ok(StopSignal(received))
+    }
+
+    /// Returns an interrupt with which the signal ends the wait for an unreachable service.
+    pub(crate) fn interrupt(&self) -> Interrupt {
+        let signal = self.clone();
+        Interrupt::when(move || signal.received())
     }
 
     pub(crate) fn received(&self) -> bool {

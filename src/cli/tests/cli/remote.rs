@@ -400,3 +400,21 @@ fn seq_id_on_postgres_needs_its_collection() {
     }
     assert_eq!(seq_ids(&cat(&format!("--from {} --collection b", all[2])).success()), all[2..4]);
 }
+
+#[test]
+fn subscriber_saves_its_cursor_once_for_each_turn() {
+    let service = Service::in_memory();
+    let log = stratalog_client::connect(&service.url).unwrap();
+    append_lines(&log, "a", &numbered(0..300));
+    log.collection("a").cursor("c").open().unwrap();
+    let before = log.status().unwrap().newest_seq_id;
+
+    let start = std::time::Instant::now();
+    let command =
+        format!("subscribe --log {} --collection a --cursor c --batch 1 --to {before}", service.url);
+    assert_eq!(ids(&run(&command).success()), numbered_ids(0..300));
+    // Each save takes a SeqId.
+    let saves = log.status().unwrap().newest_seq_id.0 - before.0;
+    assert!(u128::from(saves) <= 1 + start.elapsed().as_millis() / 100, "{saves} saves");
+    assert_eq!(log.collection("a").cursor("c").backlog().unwrap(), 0);
+}

@@ -19,13 +19,16 @@ use crate::target::LogOperand;
 use crate::{collection, log_directory, parse};
 use consumer_file::ConsumerFile;
 
+/// How long a subscriber that is behind writes batches before it saves its cursor.
+const MAX_TURN: Duration = Duration::from_millis(100);
+
 /// Stream a collection's existing and new records as JSON Lines.
 ///
 /// Without --cursor, this command is read-only and can run alongside a writer.
 ///
-/// With --cursor, it starts after that cursor, creating it if necessary, and advances it after each batch.
-/// Delivery is at-least-once across restarts. On a directory, the command holds the write lock, so it exits
-/// once it has delivered the existing records.
+/// With --cursor, it starts after that cursor, creating it if necessary. It advances the cursor when it has
+/// caught up or exits, and about every 100 ms while it is behind. Delivery is at-least-once across crashes. On a
+/// directory, the command holds the write lock, so it exits once it has delivered the existing records.
 ///
 /// With --output, each record is written to the file exactly once, even across crashes and without a
 /// cursor. A file whose last record the log has lost, as in a restore, is never resumed.
@@ -52,7 +55,7 @@ pub(crate) struct Args {
     /// Append to this file, resuming after its last complete record; each subscriber needs its own file
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Maximum number of records to write before flushing and advancing the cursor
+    /// Maximum number of records to write before flushing
     #[arg(long, value_name = "N", default_value_t = 1024)]
     #[arg(value_parser = parse::number_in(1..=1_048_576), allow_negative_numbers = true)]
     batch: u32,
@@ -80,11 +83,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stop = StopSignal::install()?;
     if args.cursor.is_none() {
         let log = args.log.target().open_read_only()?;
-        subscribe(args, &log, &stop, out)?;
+        stop.interrupt().scope(|| subscribe(args, &log, &stop, out))?;
         log_directory::note_unconfirmed(&log, args.log.target().location)?;
     } else {
         let log = args.log.target().open_writable()?;
-        let result = subscribe(args, &log, &stop, out);
+        let result = stop.interrupt().scope(|| subscribe(args, &log, &stop, out));
         let close_result = log.close();
         result?;
         close_result?;
@@ -128,6 +131,8 @@ fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> 
         formatter,
         sink,
         last_written: None,
+        unsaved: None,
+        turn_start: Instant::now(),
         batch_len: 0,
         awaits_sync: false,
     }
@@ -149,6 +154,9 @@ struct Subscriber<'a> {
     formatter: RecordFormatter,
     sink: Sink<'a>,
     last_written: Option<SeqId>,
+    /// The last record that has been flushed, unless the cursor has passed it.
+    unsaved: Option<SeqId>,
+    turn_start: Instant,
     batch_len: u32,
     /// Whether the next record is held back until a buffered writer has synced it.
     awaits_sync: bool,
@@ -156,6 +164,12 @@ struct Subscriber<'a> {
 
 impl Subscriber<'_> {
     fn run(mut self) -> Result<(), CliError> {
+        let result = self.follow();
+        let saved = self.save_cursor();
+        result.and(saved)
+    }
+
+    fn follow(&mut self) -> Result<(), CliError> {
         let mut last_record = Instant::now();
         let location = self.args.log.target().location;
         while !self.stop.received() {
@@ -166,6 +180,9 @@ impl Subscriber<'_> {
             // Deliver the records read so far, even if the read then failed.
             self.deliver()?;
             result?;
+            if !has_records || self.turn_start.elapsed() >= MAX_TURN {
+                self.save_cursor()?;
+            }
             if has_records {
                 last_record = Instant::now();
                 continue;
@@ -233,7 +250,7 @@ impl Subscriber<'_> {
         Ok(())
     }
 
-    /// Flushes the batch and then advances the cursor, so a crash in between causes a redelivery.
+    /// Flushes the batch, after which the cursor may pass it.
     fn deliver(&mut self) -> Result<(), CliError> {
         if std::mem::take(&mut self.batch_len) == 0 {
             return Ok(());
@@ -242,15 +259,26 @@ impl Subscriber<'_> {
             Sink::Stdout(out) => out.flush()?,
             Sink::File(file) => file.commit()?,
         }
-        if let (Some(name), Some(last)) = (&self.args.cursor, self.last_written) {
-            self.log.collection(self.stream).cursor(name).advance(last)?;
+        self.unsaved = self.last_written;
+        Ok(())
+    }
+
+    fn save_cursor(&mut self) -> Result<(), CliError> {
+        if let (Some(name), Some(last)) = (&self.args.cursor, self.unsaved.take()) {
+            let cursor = self.log.collection(self.stream).cursor(name);
+            self.stop.interrupt().for_save().scope(|| cursor.advance(last)).inspect_err(|_| {
+                output::note(format_args!("cursor {name:?} was not advanced to SeqId {last}"));
+            })?;
         }
+        self.turn_start = Instant::now();
         Ok(())
     }
 
     /// Skips records that a purge or repair has removed, if requested.
     fn skip_missing(&self, error: Error) -> Result<(), CliError> {
         match &error {
+            // The signal has interrupted the read.
+            Error::Backend { unavailable: true, .. } if self.stop.received() => {}
             Error::Purged { .. } if self.args.skip_purged => output::note(error),
             _ if reader::is_lost(&error) && self.args.skip_purged => output::note(error),
             _ if reader::is_lost(&error) => {
