@@ -148,8 +148,8 @@ impl Pipeline {
         self.drain()
     }
 
-    /// Measures the time until the consumer has processed all that the producers submit during `timed_loop`, and the
-    /// delay from the start of each submit until the consumer has the whole batch.
+    /// Measures the time until the consumer has processed all that the producers submit during `timed_loop`, the share
+    /// that it has received by the time they stop, and the delay from the start of each submit until it has the whole batch.
     pub(crate) fn measure(
         &self,
         timed_loop: TimedLoop<'_>,
@@ -168,7 +168,12 @@ impl Pipeline {
                 Ok(())
             })
         };
-        let mut measurement = timed_loop.produce(producers, batch_records, producer, || self.drain())?;
+        let mut consumed = None;
+        let mut measurement = timed_loop.produce(producers, batch_records, producer, || {
+            consumed = Some(self.consumer.arrivals.lock().len());
+            self.drain()
+        })?;
+        measurement.consumed = consumed;
         let arrivals: HashMap<_, _> = self.consumer.arrivals.lock().drain(..).collect();
         for (seq_id, start) in starts.lock().drain(..) {
             let arrival =

@@ -31,6 +31,8 @@ pub(crate) struct Measurement {
     count: usize,
     latency_nanos: Histogram<u64>,
     delivery_nanos: Histogram<u64>,
+    /// The number of records that a queue had delivered when its producers stopped.
+    pub(crate) consumed: Option<usize>,
     /// The server's usage before and after the loop.
     server: Option<(ServerUsage, ServerUsage)>,
     /// The dataset indexes that each producer appended.
@@ -47,6 +49,7 @@ impl Measurement {
             elapsed: Duration::ZERO,
             cpu_seconds: 0.0,
             count: 0,
+            consumed: None,
             server: None,
             appended: Vec::new(),
         })
@@ -81,6 +84,9 @@ impl Measurement {
             let micros = |quantile| self.delivery_nanos.value_at_quantile(quantile) as f64 / 1e3;
             metrics.push((Metric::DeliveryP50Micros, micros(0.5)));
             metrics.push((Metric::DeliveryP99Micros, micros(0.99)));
+        }
+        if let Some(consumed) = self.consumed {
+            metrics.push((Metric::ConsumedPercent, 100.0 * consumed as f64 / self.count as f64));
         }
         if let Some((before, after)) = self.server {
             metrics.push((Metric::ClientCpuMicros, self.cpu_seconds * 1e6 / self.count as f64));

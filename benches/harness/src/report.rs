@@ -34,6 +34,8 @@ pub enum Metric {
     DeliveryP50Micros,
     /// 99th percentile of the same delay.
     DeliveryP99Micros,
+    /// Percentage of the submitted records that the consumer of a queue had received when the producers stopped.
+    ConsumedPercent,
     /// CPU time per record in the benchmark's process, for an engine that has a server.
     ClientCpuMicros,
     /// CPU time per record in the server.
@@ -53,7 +55,8 @@ impl Metric {
     ];
 
     /// The metrics that only queues or servers have, with their labels.
-    pub(crate) const OPTIONAL: [(Self, &str); 5] = [
+    pub(crate) const OPTIONAL: [(Self, &str); 6] = [
+        (Self::ConsumedPercent, "consumed %"),
         (Self::DeliveryP50Micros, "delivery p50"),
         (Self::DeliveryP99Micros, "delivery p99"),
         (Self::ClientCpuMicros, "client CPU µs/record"),
