@@ -116,7 +116,8 @@ pub(super) fn close_by_a_callback_repeats_only_its_batch(backend: &mut dyn Backe
 pub(super) fn wait_for_a_batch_of_a_turn_includes_its_save(ingest: &Client) -> TestResult {
     let seq_ids = ingest.fill(1, RECORDS)?;
     let (release, released) = mpsc::channel::<()>();
-    let mut subscriber = interfere(ingest, 1, one_by_one(), move || Ok(released.recv()?))?;
+    let mut subscriber =
+        interfere(ingest, 1, one_by_one().delivery(Delivery::Threaded), move || Ok(released.recv()?))?;
     subscriber.take(MIDDLE as usize - 1)?;
     let is_saved = || ingest.cursor(1, "c").unwrap().is_some_and(|(seq_id, _)| seq_id >= seq_ids[1]);
     assert!(!ingest.wait_for(&subscriber.id, seq_ids[1], Duration::ZERO)? || is_saved());
