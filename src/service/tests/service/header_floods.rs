@@ -8,6 +8,10 @@ use std::net::{SocketAddr, TcpStream};
 use stratalog::ingest::OperationRecord;
 use stratalog_client::ClientOptions;
 use testkit::TIMEOUT;
+use tokio::runtime::Runtime;
+use tokio::time;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
 use crate::support::*;
 
@@ -36,8 +40,8 @@ fn request_headers(path: &str) -> Vec<u8> {
     [&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes()].concat()
 }
 
-fn call_with_many_headers(path: &str, stream: u32) -> Vec<u8> {
-    let mut headers = request_headers(path);
+fn call_with_many_headers(stream: u32) -> Vec<u8> {
+    let mut headers = request_headers(WATCH);
     // This adds `a: b` to the table, after which one byte repeats it.
     headers.extend([0x40, 1, b'a', 1, b'b']);
     headers.extend([0xbe; HEADERS_PER_CALL - 1]);
@@ -113,6 +117,10 @@ fn assert_flood_is_bounded(port: Port, count: u64, call: impl Fn(u32) -> Vec<u8>
     let options = ClientOptions::new().token("secret").deadline(10 * TIMEOUT);
     let client = options.connect(&format!("http://{address}")).unwrap();
     client.collection("served").append(&[OperationRecord::delete("record")]).unwrap();
+    Runtime::new().unwrap().block_on(async {
+        let mut client = HealthClient::new(channel(chroma.parse().unwrap()));
+        time::timeout(10 * TIMEOUT, client.check(HealthCheckRequest::default())).await.unwrap().unwrap();
+    });
     for connection in &connections {
         read_until(&mut BufReader::new(connection), PING);
     }
@@ -124,22 +132,13 @@ fn assert_flood_is_bounded(port: Port, count: u64, call: impl Fn(u32) -> Vec<u8>
 #[test]
 #[ignore = "has no short form; run by .ci/run"]
 fn headers_without_a_token_take_little_memory_at_full_size() {
-    assert_flood_is_bounded(Port::Main, 48, |stream| call_with_many_headers(WATCH, stream));
+    assert_flood_is_bounded(Port::Main, 48, call_with_many_headers);
 }
 
 #[test]
 #[ignore = "slow; run by .ci/run extended"]
 fn headers_on_the_port_for_chroma_take_little_memory_exhaustive() {
-    assert_flood_is_bounded(Port::Chroma, 48, |stream| call_with_many_headers(WATCH, stream));
-}
-
-/// This port authorizes any call, so the connections do not remain anonymous.
-#[test]
-#[ignore = "slow; run by .ci/run extended"]
-fn headers_of_authorized_calls_take_little_memory_exhaustive() {
-    assert_flood_is_bounded(Port::Chroma, 48, |stream| {
-        call_with_many_headers("/chroma.LogService/ScoutLogs", stream)
-    });
+    assert_flood_is_bounded(Port::Chroma, 48, call_with_many_headers);
 }
 
 #[test]

@@ -29,6 +29,7 @@ mod limits;
 mod log_service;
 mod migrate;
 mod outages;
+mod pacing;
 mod positions;
 mod proxy;
 mod readiness;
