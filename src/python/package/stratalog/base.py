@@ -273,7 +273,9 @@ class BaseLog:
         """Open the log in ``directory``, creating or recovering it if necessary.
 
         Only one process can write at a time. Others can pass ``read_only=True`` to see durable records,
-        usually within 100 ms. A batch that fills its segment can take several seconds if no write follows it.
+        usually within 100 ms. A batch that happens to fill the rest of its segment can take several seconds
+        if no write follows it. If the writer crashes, its last commit can stay hidden from them, even though
+        it was acknowledged, until the log is recovered by opening it for writing.
 
         Raises:
             LockedError: The log is already open for writing.

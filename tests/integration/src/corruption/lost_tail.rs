@@ -95,8 +95,12 @@ fn follower_sees_a_batch_that_leaves_no_room_for_a_witness_frame() {
     let log = testkit::open(&manual_options().segment_bytes(1 << 20).checkpoint_bytes(1 << 30), &storage);
     log.stream(stream(0)).append(["small"]).unwrap();
     let follower = options().open_storage_read_only(Arc::new(storage.clone())).unwrap();
-    // The segment of an oversized batch ends with that batch.
-    log.stream(stream(0)).append([vec![7; 2 << 20]]).unwrap();
+    let segment = log.admin().directory_stats().unwrap().segments.pop().unwrap();
+    // This leaves room for the batch's own frame header, but not for another.
+    let len = segment.file_bytes - segment.used_bytes - 100;
+    log.stream(stream(0)).append([vec![7; len as usize]]).unwrap();
+    log.run_maintenance().unwrap();
+    assert_eq!(follower.admin().unconfirmed_records().unwrap(), 1);
     storage.advance(TEN_SECONDS);
     log.run_maintenance().unwrap();
     follower.refresh().unwrap();

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use stratalog::backend::AppendOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{CompactOptions, Durability, Log, LogOffset, ProducerId, Reader, Result, SeqId};
+use testkit::clock::ClockedStorage;
 use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{abandon, batch, idempotent, manual_options, open, open_follower, sized, stream, with_options};
 
@@ -255,5 +256,26 @@ fn does_not_count_unconfirmed_batches() {
         assert_eq!(follower.admin().unconfirmed_records().unwrap(), 2);
         assert_eq!(follower.last_sequence(producer).unwrap().unwrap_or(0), sequence - 1);
         assert_eq!(follower.stream(stream(0)).cursor("index").backlog(), 2 * (sequence - 1));
+    }
+}
+
+#[test]
+fn sees_a_batch_that_determines_the_size_of_its_segment() {
+    const SEGMENT_BYTES: usize = 64 << 10;
+    let options = manual_options().segment_bytes(SEGMENT_BYTES as u64).checkpoint_bytes(1 << 30);
+    // A segment's header takes 4 KiB, so the smaller batches just fit into the usual size, or just fail to.
+    let free = SEGMENT_BYTES - 4096;
+    for len in (free - 256..free).step_by(8).chain([5 * SEGMENT_BYTES]) {
+        // The clock stands still, so the witness file is never due.
+        let storage = ClockedStorage::at(0);
+        let log = open(&options.clone().durability(Durability::Sync), &storage);
+        let follower = open_follower(&options, &storage);
+        // Only the first segment of a session can start with a skip frame.
+        for segment in 0..2 {
+            log.stream(stream(0)).append([vec![7; len]]).unwrap();
+            log.run_maintenance().unwrap();
+            follower.refresh().unwrap();
+            assert_eq!(follower.committed(), log.committed(), "{len} bytes in segment {segment}");
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! [wait](super::waiting) until a segment has been allocated for them, and fail if that is impossible.
 
 use crate::error::Result;
-use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
+use crate::format::{FRAME_HEADER_BYTES, MIN_SEGMENT_BYTES};
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::write::group_commit::{Appender, Caller, WriteGuard};
 
@@ -26,8 +26,10 @@ pub(crate) fn resume_appends(appender: &Appender, bytes: u64) -> Result<WriteGua
     let initial = allocator::initial_capacity(None, appender.options.segment_bytes);
     let capacity =
         appender.store.reserve.fit_segment(initial, &appender.store.segments()).unwrap_or(MIN_SEGMENT_BYTES);
+    // After a failed write, the segment starts with a skip frame.
+    let needed = allocator::min_capacity(FRAME_HEADER_BYTES as u64 + bytes);
     let mut slot = appender.store.allocator.lock_spare();
-    *slot = Some(appender.store.allocate_for_appends(&mut slot, capacity.max(DATA_START + bytes))?);
+    *slot = Some(appender.store.allocate_for_appends(&mut slot, capacity.max(needed))?);
     drop(slot);
     let mut state = appender.lock_running()?;
     state.target.volume_full = false;
