@@ -5,22 +5,24 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::fmt;
 use std::fs;
 use std::io::ErrorKind;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use stratalog::ingest::Ingest;
-use stratalog::{Location, Log, Options, ReadMode};
+use stratalog::{Location, Log, Options, ReadMode, SeqId};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, quantity};
 use crate::output;
 
 /// Time to wait for a witness. By default, a writer emits one after being idle for 50 ms.
-const WITNESS_WAIT: Duration = Duration::from_millis(120);
+const WITNESS_WAIT: Duration = Duration::from_millis(300);
+const WITNESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The log directory, given positionally or with `--dir`.
 #[derive(Debug, clap::Args)]
@@ -133,27 +135,41 @@ pub(crate) fn check_not_file(dir: &Path) -> Result<(), CliError> {
     }
 }
 
-/// Gives the writer time to confirm its last commit. Returns whether more records became readable.
-pub(crate) fn wait_for_last_commit(log: &Ingest) -> Result<bool, CliError> {
-    let Some(log) = log.log() else { return Ok(false) };
-    let committed = log.committed();
-    if log.admin().unconfirmed_records()? > 0 {
-        std::thread::sleep(WITNESS_WAIT);
-        log.refresh()?;
+/// Waits for the writer to confirm the records that the files contain now. Describes any that remain hidden.
+pub(crate) fn wait_for_last_commit(log: &Ingest, timeout: Duration) -> Result<Option<Unconfirmed>, CliError> {
+    let Some(log) = log.log() else { return Ok(None) };
+    let mut records = log.admin().unconfirmed_records()?;
+    // A busy writer always has an unconfirmed commit, so this must not wait for later ones.
+    let end = log.committed().0.saturating_add(records);
+    let start = Instant::now();
+    while records > 0 && log.committed().0 < end {
+        if start.elapsed() >= timeout {
+            return Ok(Some(Unconfirmed { records, after: log.committed() }));
+        }
+        std::thread::sleep(WITNESS_POLL_INTERVAL);
+        records = log.admin().unconfirmed_records()?;
     }
-    Ok(log.committed() > committed)
+    Ok(None)
 }
 
-/// Prints a note if a read-only log is hiding unconfirmed records.
-pub(crate) fn note_unconfirmed(log: &Ingest, dir: &Path) -> Result<(), CliError> {
-    let Some(log) = log.log() else { return Ok(()) };
-    let hidden = log.admin().unconfirmed_records()?;
-    if hidden > 0 {
+/// The records that a read-only log is hiding.
+pub(crate) struct Unconfirmed {
+    records: u64,
+    after: SeqId,
+}
+
+impl fmt::Display for Unconfirmed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let records = quantity(self.records, "record");
+        write!(f, "{records} after SeqId {}, which the writer has not confirmed as durable", self.after)
+    }
+}
+
+/// Waits briefly for the writer to confirm its last commit, and prints a note if it does not.
+pub(crate) fn confirm_or_note(log: &Ingest, dir: &Path) -> Result<(), CliError> {
+    if let Some(hidden) = wait_for_last_commit(log, WITNESS_WAIT)? {
         output::note(format_args!(
-            "not showing {} after SeqId {}, which the writer has not confirmed as durable; if the writer \
-             crashed, run `stratalog recover --dir {}`",
-            quantity(hidden, "record"),
-            log.committed(),
+            "not showing {hidden}; if the writer crashed, run `stratalog recover --dir {}`",
             dir.display()
         ));
     }
@@ -259,8 +275,8 @@ pub(crate) fn usage_change(before: u64, after: u64) -> String {
     format!("disk usage went from {} to {}", bytes(before), bytes(after))
 }
 
-impl std::fmt::Display for FreedSpace {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for FreedSpace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.freed_segments {
             0 => writeln!(f, "freed    no segments; `stratalog stat --segments` shows what pins each one"),
             freed => writeln!(f, "freed    {}; {}", quantity(freed, "segment"), self.usage_change()),

@@ -185,6 +185,8 @@ pub(crate) struct RecordPrinter<'a> {
     skip: Skip,
     reader: RecordReader,
     formatter: RecordFormatter,
+    /// In a log directory, the formatter has the names that were stored up to this SeqId.
+    names_upto: Option<SeqId>,
     printed: u64,
     /// Whether a record at or after `--until` has been read.
     reached_until: bool,
@@ -207,6 +209,7 @@ impl<'a> RecordPrinter<'a> {
             start,
             skip,
             reader: RecordReader::open(log, name, start, end)?,
+            names_upto: log.log().map(stratalog::Log::committed),
             formatter: RecordFormatter::new(args.format(), Names::load(log, name)?),
             printed: 0,
             reached_until: false,
@@ -304,8 +307,11 @@ impl<'a> RecordPrinter<'a> {
         if self.reached_until {
             return Ok(());
         }
-        // A remote listing includes unnamed collections, so one that is missing was created since.
-        if self.log.log().is_none() && !self.formatter.names.contains(record.stream) {
+        // A remote listing includes unnamed collections, so one that is missing was created since. In a
+        // directory it may just be unnamed, so only a newer record justifies loading the names again.
+        let may_be_new = self.names_upto.is_none_or(|upto| record.seq_id > upto);
+        if may_be_new && !self.formatter.names.contains(record.stream) {
+            self.names_upto = self.log.log().map(stratalog::Log::committed);
             self.formatter.names = Names::load(self.log, None)?;
         }
         self.printed += 1;

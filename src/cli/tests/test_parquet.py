@@ -11,9 +11,12 @@ import json
 import os
 import random
 import resource
+import shutil
 import signal
 import subprocess
+import time
 import uuid
+from contextlib import contextmanager
 from pathlib import Path
 
 import duckdb
@@ -301,6 +304,48 @@ def test_failed_export_keeps_the_old_file():
     assert "failed to write out.parquet" in run("export log -o out.parquet --force", 1, preexec_fn=limit)
     assert sorted(os.listdir()) == ["in.parquet", "log", "out.parquet", "pipe"]
     assert Path("out.parquet").read_text() == "old"
+
+
+@contextmanager
+def live_writer():
+    """Keep the log open for writing, starting just after the first commit to the collection `new`."""
+    command = [STRATALOG, *"ingest --log log --collection new --batch 1 --acks acks".split()]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as writer:
+        writer.stdin.write(b'{"id":"<last>","operation":"DELETE"}\n')
+        while not (os.path.exists("acks") and os.path.getsize("acks")):
+            assert writer.poll() is None
+            time.sleep(0.001)
+        yield
+
+
+@pytest.mark.parametrize("flags", ["", "--collection new"])
+def test_export_waits_for_the_last_commit(flags):
+    with live_writer():
+        run(f"export log -o out.parquet {flags}")
+    assert pl.read_parquet("out.parquet").select("collection", "id").rows() == [("new", "<last>")]
+
+
+def test_export_fails_if_the_last_commit_stays_hidden():
+    with live_writer():
+        shutil.copytree("log", "crashed", ignore=shutil.ignore_patterns("*witness*", "spare*", "*.tmp"))
+    # Remove the witness frame, as if the writer had crashed right after the commit.
+    segment = max(Path("crashed").glob("*.segment"))
+    data = segment.read_bytes()
+    segment.write_bytes(data[: data.index(b"<last>") + len("<last>")].ljust(len(data), b"\0"))
+    assert "stratalog recover" in run("export crashed -o out.parquet", 1)
+    assert not os.path.exists("out.parquet")
+    run("recover crashed")
+    run("export crashed -o out.parquet")
+    assert pq.read_metadata("out.parquet").num_rows == 1
+
+
+def test_export_with_a_gap_keeps_its_file_but_fails():
+    ingest({"id": ["first", "<lost>", "last"]}, "--batch 1")
+    for segment in Path("log").glob("*.segment"):
+        segment.write_bytes(segment.read_bytes().replace(b"<lost>", b"<LOST>"))
+    run("repair log --to repaired")
+    assert "out.parquet is incomplete" in run("export repaired -o out.parquet", 1)
+    assert pq.read_table("out.parquet")["id"].to_pylist() == ["first", "last"]
 
 
 def test_export_cannot_damage_a_log_or_widen_permissions():

@@ -4,9 +4,9 @@ use stratalog::{LogOffset, SeqId};
 
 use crate::error::{CliError, Exit};
 use crate::output::Output;
+use crate::parse;
 use crate::reader::Start;
 use crate::records::{ReadArgs, RecordPrinter, Skip};
-use crate::{log_directory, parse};
 
 /// Print records as JSON Lines, in the format that `ingest` reads.
 ///
@@ -45,7 +45,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     if args.skip_corrupt {
         target.require_directory("--skip-corrupt")?;
     }
-    let log = target.open_read_only()?;
+    let log = target.open_confirmed()?;
     let start = match (args.offset, args.from) {
         (Some(offset), _) => Start::Offset(LogOffset(offset)),
         (_, Some(first)) => Start::SeqId(SeqId(first)),
@@ -54,20 +54,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let skip = Skip { missing: args.skip_purged || !start.is_exact(), corrupt: args.skip_corrupt };
     let mut printer = RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId), skip)?;
     let mut remaining = args.limit.unwrap_or(u64::MAX);
-    let mut waited = false;
-    while remaining > 0 {
-        if printer.next(out)? {
-            remaining -= 1;
-        } else if printer.is_finished() || waited || !log_directory::wait_for_last_commit(&log)? {
-            break;
-        } else {
-            waited = true;
-        }
+    while remaining > 0 && printer.next(out)? {
+        remaining -= 1;
     }
     out.flush()?;
-    if remaining > 0 && !waited && !printer.is_finished() {
-        log_directory::note_unconfirmed(&log, target.location)?;
-    }
     if args.limit != Some(0) {
         printer.explain_empty(false)?;
     }

@@ -10,7 +10,6 @@ use stratalog::{Cursor, Error, ErrorKind, SeqId, StreamId, StreamName};
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity, table};
-use crate::log_directory;
 use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
@@ -135,7 +134,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 fn list(args: &Args, out: &mut Output, stream: Option<&StreamName>) -> Result<(), CliError> {
-    let log = args.log.target().open_read_only()?;
+    let log = args.log.target().open_confirmed()?;
     let mut selected = match stream {
         Some(stream) => log.admin().holding_cursors(stream.id())?,
         None => log.status()?.cursors,
@@ -155,8 +154,7 @@ fn list(args: &Args, out: &mut Output, stream: Option<&StreamName>) -> Result<()
         collection::check_exists(&log, name)?;
     }
     out.result(args.log.json, &CursorList { cursors, log_wide_cursors })?;
-    out.flush()?;
-    log_directory::note_unconfirmed(&log, args.log.target().location)
+    out.flush()
 }
 
 fn move_cursor(

@@ -81,7 +81,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         })?;
         Summary { freed, ..summary }
     } else {
-        summarize(&args.log.target().open_read_only()?)?
+        summarize(&args.log.target().open_confirmed()?)?
     };
     out.result(args.log.json, &summary)?;
     Ok(Exit::Success)

@@ -10,7 +10,10 @@ use crate::target::ReportArgs;
 /// Write records to a Parquet file that `ingest` can read.
 ///
 /// Each record becomes one row, with the fields that `cat` prints as columns. Metadata is a JSON string, and
-/// integer vectors are in the column embedding_int32. The file appears only once it is complete.
+/// integer vectors are in the column embedding_int32. The file appears only once it is fully written.
+///
+/// Nothing is exported if the writer does not confirm its last commit within ten seconds, as after a crash. If
+/// records were lost, or are purged during the export, the file contains the others and the exit code is 1.
 ///
 /// This command is read-only and can run alongside a writer. It requires the `parquet` feature.
 #[derive(Debug, clap::Args)]
@@ -40,6 +43,7 @@ pub(crate) fn run(_: &Args, _: &mut crate::output::Output) -> Result<crate::Exit
 mod enabled {
     use std::fmt;
     use std::fs::File;
+    use std::time::Duration;
 
     use serde::Serialize;
     use stratalog::Error;
@@ -54,6 +58,9 @@ mod enabled {
     use crate::reader::{self, RecordReader, Start};
     use crate::stop_signal::StopSignal;
     use crate::{log_directory, progress};
+
+    /// A commit that happens to fill its segment is confirmed only by the witness file, within about six seconds.
+    const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
     #[derive(Serialize)]
     struct Summary {
@@ -88,6 +95,11 @@ mod enabled {
             }
         }
         let log = args.log.target().open_read_only()?;
+        if let Some(hidden) = log_directory::wait_for_last_commit(&log, CONFIRMATION_TIMEOUT)? {
+            return Err(CliError::failed(format!("the export would lack {hidden}"))
+                .help("nothing was exported; if the writer is running, try again")
+                .suggest("recover", "makes the records visible if the writer crashed"));
+        }
         let stop = StopSignal::install()?;
         let dir = log_directory::parent_dir(path);
         // Dropping the temporary file deletes it. Unlike `tempfile_in`, this gives it the default permissions.
@@ -98,18 +110,30 @@ mod enabled {
         if let Some(existing) = existing {
             file.as_file().set_permissions(existing.permissions()).map_err(CliError::io("create", path))?;
         }
-        let records = write_records(args, &log, file.as_file(), &stop)?;
+        let (records, has_gaps) = write_records(args, &log, file.as_file(), &stop)?;
         file.as_file().sync_all().map_err(CliError::io("sync", path))?;
         let bytes = file.as_file().metadata().map_err(CliError::io("read", path))?.len();
         let result = if args.force { file.persist(path) } else { file.persist_noclobber(path) };
         result.map_err(|error| CliError::io("create", path)(error.error))?;
         log_directory::sync_parent_dir(path).map_err(CliError::io("sync", dir))?;
+        if has_gaps {
+            let message = format!("{} is incomplete, because records were lost or purged", path.display());
+            return Err(CliError::failed(message).help(format!(
+                "it contains the other {}; if a purge overtook the export, run it again with --force",
+                quantity(records, "record")
+            )));
+        }
         out.result(args.log.json, &Summary { file: path.display().to_string(), records, bytes })?;
         Ok(Exit::Success)
     }
 
-    /// Writes a complete Parquet file and returns its number of rows.
-    fn write_records(args: &Args, log: &Ingest, file: &File, stop: &StopSignal) -> Result<u64, CliError> {
+    /// Writes a Parquet file. Returns its number of rows, and whether any records had to be skipped.
+    fn write_records(
+        args: &Args,
+        log: &Ingest,
+        file: &File,
+        stop: &StopSignal,
+    ) -> Result<(u64, bool), CliError> {
         let write_error = |error| {
             CliError::failed(format!("failed to write {}: {error}", args.output.display()))
                 .help("nothing was exported; fix the cause and run the command again")
@@ -124,7 +148,6 @@ mod enabled {
         let mut reader = RecordReader::open(log, name, Start::Oldest, None)?;
         let mut writer = RowWriter::new(file).map_err(write_error)?;
         let mut records = 0;
-        let mut waited = false;
         let mut last_gap = None;
         loop {
             if stop.received() {
@@ -134,12 +157,7 @@ mod enabled {
             }
             let record = match reader.next_record() {
                 Ok(Some(record)) => record,
-                Ok(None) if waited => break,
-                Ok(None) if log_directory::wait_for_last_commit(log)? => {
-                    waited = true;
-                    continue;
-                }
-                Ok(None) => break log_directory::note_unconfirmed(log, args.log.target().location)?,
+                Ok(None) => break,
                 Err(Error::Purged { .. }) if records == 0 => continue,
                 Err(error)
                     if (reader::is_lost(&error) || matches!(error, Error::Purged { .. }))
@@ -164,6 +182,6 @@ mod enabled {
             progress.set_position(records);
         }
         writer.finish(&names).map_err(write_error)?;
-        Ok(records)
+        Ok((records, last_gap.is_some()))
     }
 }

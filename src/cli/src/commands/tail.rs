@@ -27,7 +27,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stop = if args.follow { Some(StopSignal::install()?) } else { None };
     let target = args.read.log.target();
-    let log = target.open_read_only()?;
+    let log = target.open_confirmed()?;
     let start = args.read.since.map_or(Start::Last(args.lines), Start::Time);
     let skip = Skip { missing: true, corrupt: false };
     let mut printer = RecordPrinter::new(&args.read, &log, start, None, skip)?;
@@ -47,10 +47,13 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         if output::is_closed() {
             return Err(CliError::OutputClosed);
         }
-        if printer.deadline_passed() && !log_directory::wait_for_last_commit(&log)? {
+        if printer.deadline_passed() {
+            // A commit from just before the deadline may still be hidden.
+            log_directory::confirm_or_note(&log, target.location)?;
+            while printer.next(out)? {}
+            out.flush()?;
             break;
         }
     }
-    log_directory::note_unconfirmed(&log, target.location)?;
     Ok(Exit::Success)
 }

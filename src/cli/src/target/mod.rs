@@ -100,6 +100,15 @@ impl<'a> Target<'a> {
         }
     }
 
+    /// Opens the log read-only once the writer has confirmed its last commit, or prints a note if it does not.
+    ///
+    /// The wait must precede any other use of the log, because that commit may create or name a collection.
+    pub(crate) fn open_confirmed(self) -> Result<Ingest, CliError> {
+        let log = self.open_read_only()?;
+        log_directory::confirm_or_note(&log, self.location)?;
+        Ok(log)
+    }
+
     /// Opens an existing log for writing.
     pub(crate) fn open_writable(self) -> Result<Ingest, CliError> {
         match self.url()? {

@@ -208,6 +208,44 @@ fn stat_does_not_count_skipped_seq_ids_as_unconfirmed_records() {
 }
 
 #[test]
+fn commands_find_a_collection_that_a_live_writer_has_just_created() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let log = stratalog::ingest::Ingest::open(&dir).unwrap();
+    let commands = [
+        ("cat", "\"NAME\""),
+        ("tail -n 1", "\"NAME\""),
+        ("stat --streams --json", "\"NAME\""),
+        ("delete --collection NAME", "1 record from NAME"),
+        ("cursors --collection NAME --json", "\"cursors\""),
+    ];
+    for (n, (command, expected)) in commands.into_iter().enumerate() {
+        let name = format!("new{n}");
+        append_lines(&log, &name, &numbered(0..1));
+        let output = run(&format!("{} --log {dir}", command.replace("NAME", &name)));
+        // On an overloaded machine, the writer can take longer than the command waits.
+        if !output.stderr.contains("has not confirmed") {
+            let text = output.text();
+            assert!(text.contains(&expected.replace("NAME", &name)), "{command}: {text}");
+        }
+    }
+}
+
+#[test]
+fn tail_names_a_collection_that_is_created_while_it_follows() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 3);
+    let mut tail = start(&format!("tail {dir} -f"));
+    let lines = stdout_lines(&mut tail);
+    expect_record(&lines, "r3");
+    run_with(&format!("ingest --log {dir} --collection new"), &numbered(4..5)).success();
+    let line = lines.recv_timeout(TIMEOUT);
+    tail.kill().unwrap();
+    tail.wait().unwrap();
+    assert_eq!(json_lines(line.unwrap().as_bytes())[0]["collection"], "new");
+}
+
+#[test]
 fn output_fields_can_be_selected() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 9);

@@ -67,7 +67,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     if args.segments {
         args.log.target().require_directory("--segments")?;
     }
-    let report = Report::read(args, &args.log.target().open_read_only()?)?;
+    let report = Report::read(args, &args.log.target().open_confirmed()?)?;
     out.result(args.log.json, &report)?;
     Ok(Exit::Success)
 }

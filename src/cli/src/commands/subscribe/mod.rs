@@ -16,7 +16,7 @@ use crate::reader::{self, RecordReader};
 use crate::records::{Format, RecordFormatter};
 use crate::stop_signal::{POLL_INTERVAL, StopSignal};
 use crate::target::LogOperand;
-use crate::{collection, log_directory, parse};
+use crate::{collection, parse};
 use consumer_file::ConsumerFile;
 
 /// How long a subscriber that is behind writes batches before it saves its cursor.
@@ -82,9 +82,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     }
     let stop = StopSignal::install()?;
     if args.cursor.is_none() {
-        let log = args.log.target().open_read_only()?;
+        let log = args.log.target().open_confirmed()?;
         stop.interrupt().scope(|| subscribe(args, &log, &stop, out))?;
-        log_directory::note_unconfirmed(&log, args.log.target().location)?;
     } else {
         let log = args.log.target().open_writable()?;
         let result = stop.interrupt().scope(|| subscribe(args, &log, &stop, out));

@@ -15,7 +15,7 @@ use super::Args;
 use super::consumer_file::LastRecord;
 use crate::error::{CliError, Exit};
 use crate::reader::Start;
-use crate::{collection, log_directory, output};
+use crate::{collection, output};
 
 /// Returns the named cursor, or an unsaved one at the purge point if it does not exist. Refuses Chroma's.
 pub(super) fn load_cursor(
@@ -101,7 +101,7 @@ fn requested_position(
 ) -> Result<Option<SeqId>, CliError> {
     let collection = log.collection(&args.collection);
     if let Some(from) = args.from {
-        check_from(log, &args.collection, status, from)?;
+        check_from(status, from)?;
         return Ok(Some(SeqId(from - 1)));
     }
     let Some(since) = args.since else { return Ok(None) };
@@ -115,17 +115,8 @@ fn requested_position(
 }
 
 /// Rejects a `--from` that lies beyond the next record.
-fn check_from(
-    log: &Ingest,
-    stream: &StreamName,
-    status: &CollectionStatus,
-    from: u64,
-) -> Result<(), CliError> {
-    if from <= status.committed.0 + 1 {
-        return Ok(());
-    }
-    log_directory::wait_for_last_commit(log)?;
-    let next = log.collection(stream).stats()?.committed.next();
+fn check_from(status: &CollectionStatus, from: u64) -> Result<(), CliError> {
+    let next = status.committed.next();
     if from > next.0 {
         return Err(CliError::new(Exit::Usage, format!("expected --from {next} or lower, found {from}"))
             .help("a subscription starts at a committed record, or at the next one"));
