@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use stratalog::backend::{
-    AppendOptions, Attributes, Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, ReadFrom,
-    StatusCache,
+    AppendOptions, Attributes, Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, Page,
+    PageLimits, PageRequest, ReadFrom, Save, Saved, StatusCache,
 };
 use stratalog::ingest::{
     CollectionInfo, CollectionStatus, Error, Ingest, IngestStatus, PendingSubmit, Result,
@@ -29,7 +29,7 @@ use crate::rpc::Effect::{Idempotent, Maintenance, NonIdempotent, ReadOnly};
 use crate::rpc::RpcClient;
 use crate::submit_stream::{InFlightBatch, MAX_BATCHES, MAX_BYTES, SubmitStream};
 use crate::watch::Watcher;
-use crate::{ClientOptions, snapshot};
+use crate::{ClientOptions, lists, snapshot};
 
 /// Calls a unary method of the generated client through [`RpcClient::call`].
 macro_rules! call {
@@ -152,11 +152,30 @@ impl RemoteBackend {
             let before = self.cache.get(id);
             let request = v1::GetCollectionRequest { collection: id.to_string(), with_cursors };
             let response = call!(self.rpc, ReadOnly, get_collection(request))?;
-            if !before.is_some_and(|before| self.cache.rewind(id, &before, &response.status())) {
-                self.cache.update(id, &response.status());
+            if self.refresh_cache(id, before, &response.status()) {
                 return Ok(response);
             }
         }
+    }
+
+    /// Caches a status, given the one from `before` it was requested. Returns `false` if the log has lost writes, in which
+    /// case the status must be requested again.
+    fn refresh_cache(
+        &self,
+        id: StreamId,
+        before: Option<CollectionStatus>,
+        status: &CollectionStatus,
+    ) -> bool {
+        if before.is_some_and(|before| self.cache.rewind(id, &before, status)) {
+            return false;
+        }
+        self.cache.update(id, status);
+        true
+    }
+
+    /// Returns how many reads or saves are certain to fit in a request.
+    fn max_list_len(&self) -> usize {
+        usize::try_from(self.max_message_bytes / lists::MAX_ENTRY_BYTES).unwrap_or(usize::MAX).max(1)
     }
 
     fn locate(&self, id: StreamId, at: At) -> Result<Option<v1::Position>> {
@@ -223,9 +242,6 @@ impl Backend for RemoteBackend {
             max_bytes: max_bytes.max(1),
             operations: false,
         };
-        let decode = |entry: v1::Record| {
-            Record::new(SeqId(entry.seq_id), id, LogOffset(entry.log_offset), entry.unix_micros, entry.record)
-        };
         let response = call!(self.rpc, ReadOnly, read(request))?;
         // The watch stream may not have reported a deletion that precedes these records yet.
         let mut status = CollectionStatus::new(SeqId(0));
@@ -233,17 +249,42 @@ impl Backend for RemoteBackend {
         if status.last_deleted > LogOffset(0) {
             self.cache.update(id, &status);
         }
-        Ok(response.records.into_iter().map(decode).collect())
+        Ok(response.records.into_iter().map(|record| lists::decode_record(id, record)).collect())
+    }
+
+    fn read_many(&self, requests: &[PageRequest], total: PageLimits) -> Result<Vec<Result<Page>>> {
+        loop {
+            let cached: Vec<_> = requests.iter().map(|request| self.cache.get(request.id)).collect();
+            let request = v1::ReadManyRequest {
+                requests: requests.iter().take(self.max_list_len()).map(lists::encode_read).collect(),
+                max_records: u32::try_from(total.records).unwrap_or(u32::MAX),
+                max_bytes: total.bytes,
+            };
+            let pages = lists::decode_pages(requests, call!(self.rpc, ReadOnly, read_many(request))?)?;
+            let mut is_current = true;
+            for (page, before) in pages.iter().zip(cached) {
+                if let Ok(Page { collection, .. }) = page {
+                    is_current &= self.refresh_cache(collection.id, before, &collection.status);
+                }
+            }
+            if is_current {
+                return Ok(pages);
+            }
+        }
+    }
+
+    fn save_many(&self, saves: &[Save], may_wait: bool) -> Result<Vec<Saved>> {
+        let saves = saves.iter().take(self.max_list_len()).map(lists::encode_save).collect();
+        let response = call!(self.rpc, Idempotent, save_cursors(v1::SaveCursorsRequest { saves, may_wait }))?;
+        response.results.into_iter().map(lists::decode_saved).collect()
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
         Ok(self.get_collection(id, false)?.status())
     }
 
-    fn watch(&self, id: StreamId) -> Result<()> {
-        self.watcher.add(id)?;
-        // The watch stream may lag behind writes that other clients have just completed.
-        self.collection(id).map(drop)
+    fn watch(&self, ids: &[StreamId]) -> Result<Vec<Result<()>>> {
+        self.watcher.add(ids)
     }
 
     fn list_collections(&self, mut after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {

@@ -34,6 +34,7 @@
 //! ```
 
 mod backend;
+mod lists;
 mod options;
 mod rpc;
 mod snapshot;

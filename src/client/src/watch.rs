@@ -7,8 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stratalog::backend::StatusCache;
 use stratalog::ingest::{CollectionStatus, Error, Result};
-use stratalog::{Error as LogError, Resource, SeqId, StreamId};
-use stratalog_proto::MAX_WATCHED_COLLECTIONS;
+use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_proto::v1::{WatchRequest, WatchResponse};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
@@ -37,7 +36,35 @@ struct State {
     watches: HashMap<StreamId, Watch>,
     /// The reason why the last stream has ended, until another one responds.
     failure: Option<String>,
+    /// The reason why the service has last refused to watch a collection.
+    refusal: String,
     is_stopped: bool,
+}
+
+impl State {
+    /// Returns whether each of the added collections is watched, unless the service has yet to answer.
+    fn answers(&self, ids: &[StreamId]) -> Option<Vec<Result<()>>> {
+        let answer = |id| match self.watches.get(id) {
+            Some(watch) => (watch.reported.is_some() || self.is_stopped).then_some(Ok(())),
+            None => Some(Err(Error::Remote { kind: ErrorKind::Retry, message: self.refusal.clone() })),
+        };
+        ids.iter().map(answer).collect()
+    }
+
+    /// Forgets the new collections that the service has refused. Returns `false` if it has refused one that has consumers,
+    /// which only another stream can serve.
+    fn record_refusal(&mut self, response: &WatchResponse) -> bool {
+        self.failure = None;
+        for id in response.refused.iter().flat_map(|id| id.parse()) {
+            self.refusal.clone_from(&response.refusal);
+            match self.watches.get(&id) {
+                Some(watch) if watch.request > response.requests => {}
+                Some(watch) if watch.reported.is_some() => self.failure = Some(response.refusal.clone()),
+                _ => _ = self.watches.remove(&id),
+            }
+        }
+        self.failure.is_none()
+    }
 }
 
 struct Watch {
@@ -71,36 +98,32 @@ impl Watcher {
         watcher
     }
 
-    /// Watches a collection and blocks until the service confirms it.
-    pub(crate) fn add(self: &Arc<Self>, id: StreamId) -> Result<()> {
-        let mut state = self.state.lock();
-        if !state.watches.contains_key(&id) {
-            let size = state.watches.len() as u64 + 1;
-            let limit = MAX_WATCHED_COLLECTIONS as u64;
-            if size > limit {
-                return Err(LogError::Limit { resource: Resource::WatchedCollections, size, limit }.into());
-            }
-            state.watches.insert(id, Watch { request: u64::MAX, reported: None });
-            let _ = self.additions.send(id);
-        }
-        drop(state);
+    /// Watches collections, and blocks until the service has confirmed or refused each of them.
+    pub(crate) fn add(self: &Arc<Self>, ids: &[StreamId]) -> Result<Vec<Result<()>>> {
         let this = Arc::clone(self);
+        let ids = ids.to_vec();
+        // On the runtime's only worker, all additions precede the request that carries them.
         self.rpc.runtime.request(&self.rpc.address, async move {
-            time::timeout(this.rpc.deadline, this.confirmation(id)).await.map_err(|_| Error::Unreachable {
-                address: this.rpc.address.clone(),
-                reason: format!("timed out waiting for the status of collection {id}"),
+            for &id in &ids {
+                this.state.lock().watches.entry(id).or_insert_with(|| {
+                    let _ = this.additions.send(id);
+                    Watch { request: u64::MAX, reported: None }
+                });
+            }
+            time::timeout(this.rpc.deadline, this.answers(&ids)).await.map_err(|_| {
+                let failure = this.state.lock().failure.clone();
+                let reason =
+                    failure.unwrap_or_else(|| "timed out waiting for the status of a collection".to_owned());
+                Error::Unreachable { address: this.rpc.address.clone(), reason }
             })
         })
     }
 
-    async fn confirmation(&self, id: StreamId) {
-        let is_pending = |state: &State| {
-            !state.is_stopped && state.watches.get(&id).is_some_and(|watch| watch.reported.is_none())
-        };
+    async fn answers(&self, ids: &[StreamId]) -> Vec<Result<()>> {
         loop {
             let changed = self.state_changed.notified();
-            if !is_pending(&self.state.lock()) {
-                return;
+            if let Some(answers) = self.state.lock().answers(ids) {
+                return answers;
             }
             changed.await;
         }
@@ -112,8 +135,12 @@ impl Watcher {
         self.shutdown.notify_one();
     }
 
+    /// Returns the watched collections. Those that have been confirmed come first, so that a limit affects the others.
     fn ids(&self) -> Vec<StreamId> {
-        self.state.lock().watches.keys().copied().collect()
+        let state = self.state.lock();
+        let mut watches = Vec::from_iter(&state.watches);
+        watches.sort_by_key(|(_, watch)| watch.reported.is_none());
+        watches.into_iter().map(|(id, _)| *id).collect()
     }
 
     async fn run(&self, mut additions: UnboundedReceiver<StreamId>) {
@@ -147,6 +174,8 @@ impl Watcher {
             let [add, remove] = [add, remove].map(|ids| ids.iter().map(ToString::to_string).collect());
             tx.send(WatchRequest { add, remove, subscriptions }).is_ok()
         };
+        // The first requests include the pending additions.
+        while additions.try_recv().is_ok() {}
         for ids in self.ids().chunks(MAX_IDS_PER_REQUEST) {
             send(ids, &[], subscriptions);
         }
@@ -160,6 +189,7 @@ impl Watcher {
             }
         };
         let mut made_progress = false;
+        let mut added = Vec::new();
         let mut eviction = time::interval(EVICTION_INTERVAL);
         let mut report = time::interval(REPORT_INTERVAL);
         loop {
@@ -170,7 +200,7 @@ impl Watcher {
                         let is_valid = task::block_in_place(|| self.apply(response));
                         // If the runtime was closed meanwhile, this ends the task before its timers can panic.
                         task::yield_now().await;
-                        made_progress |= is_valid;
+                        made_progress = is_valid;
                         is_valid
                     }
                     Ok(None) => false,
@@ -179,7 +209,9 @@ impl Watcher {
                         false
                     }
                 },
-                Some(id) = additions.recv() => send(&[id], &[], subscriptions),
+                _ = additions.recv_many(&mut added, MAX_IDS_PER_REQUEST) => {
+                    send(&std::mem::take(&mut added), &[], subscriptions)
+                }
                 _ = eviction.tick() => {
                     let evicted = self.evict();
                     evicted.is_empty() || send(&[], &evicted, subscriptions)
@@ -201,9 +233,11 @@ impl Watcher {
         self.cache.evict(0).into_iter().filter(|id| state.watches.remove(id).is_some()).collect()
     }
 
-    /// Applies a response. Returns `false` for a malformed ID, since skipping an update could skip records.
+    /// Applies a response. Returns `false` if a collection is malformed or no longer watched, since skipping an update
+    /// could skip records.
     fn apply(&self, response: WatchResponse) -> bool {
-        self.state.lock().failure = None;
+        let is_complete = self.state.lock().record_refusal(&response);
+        let mut updated = Vec::new();
         for collection in response.collections {
             let Ok(id) = collection.collection.parse() else { return false };
             let mut state = self.state.lock();
@@ -216,12 +250,12 @@ impl Watcher {
                     self.cache.invalidate();
                 }
                 self.cache.update(id, &status);
-                drop(state);
-                self.state_changed.notify_waiters();
-                self.cache.notify(id);
+                updated.push(id);
             }
         }
-        if response.committed > 0 {
+        self.state_changed.notify_waiters();
+        updated.into_iter().for_each(|id| self.cache.notify(id));
+        if is_complete && response.committed > 0 {
             let is_covered = |watch: &Watch| watch.reported.is_some() && watch.request <= response.requests;
             let idle: Vec<_> = self
                 .state
@@ -233,6 +267,6 @@ impl Watcher {
                 .collect();
             self.cache.advance(SeqId(response.committed), &idle);
         }
-        true
+        is_complete
     }
 }

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use stratalog::backend::{
     AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
-    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, Peek, ReadFrom,
-    check_deletable, log_wide_cursor_error,
+    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, Page, PageLimits, PageRequest, Peek, ReadFrom, Save,
+    Saved, check_deletable,
 };
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Ingest, IngestStatus, PendingSubmit, Result,
 };
 use stratalog::stats::CompactReport;
-use stratalog::telemetry::report_background_error;
 use stratalog::{
     Appended, Backlog, Batch, CompactOptions, Condition, Cursor, Error as LogError, LogOffset, ProducerId,
     PurgePoint, Record, Resource, Retention, SeqId, StreamId, StreamName,
@@ -24,21 +23,17 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::address::Address;
-use crate::append::{AppendQueue, QueuedBatch, TARGET_ROW_BYTES};
+use crate::append::{AppendQueue, QueuedBatch};
 use crate::database::Database;
 use crate::failure::{decode_error, invalid};
 use crate::pool::Pool;
-use crate::query::{
-    Outcome, Param, Query, Response, get, get_id, get_name, get_u64, params, to_bigint, uuid,
-};
+use crate::query::{Outcome, Query, get, get_id, get_name, get_u64, params, to_bigint, uuid};
 use crate::retention::Policy;
-use crate::schema::versioned;
-use crate::store::{Store, decode_cursor, decode_status, missing_cursor, purged_error, select_status};
-use crate::{PostgresOptions, open, payload, schema, status, watch};
+use crate::store::{Store, decode_info};
+use crate::{PostgresOptions, cursors, open, payload, read, schema, status, watch};
 
 /// Matches the default of a local log.
 const MAX_BATCH_BYTES: u64 = 64 << 20;
-const MAX_CURSOR_NAME_BYTES: u64 = 255;
 const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 /// The number of collections that one bulk update changes. A busy server must finish it within one attempt.
@@ -46,61 +41,46 @@ const ROWS_PER_STATEMENT: usize = 500;
 /// Extra time allowed for copying the records of a fork.
 const FORK_TIMEOUT: Duration = Duration::from_secs(600);
 
-const COLLECTIONS: &str = select_status!(
-    ", id, name from collections where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2"
-);
-const OFFSET_AT: &str = select_status!(
-    ", greatest(found, purged_offset) from offset_at($1, $2) found left join collections on id = $1"
-);
-const SEQ_ID_AT: &str = select_status!(
-    ", seq_at(id, greatest(least($2, next_offset), purged_offset)) from collections where id = $1"
-);
+const COLLECTIONS: &str = "
+    select *, seq_at(id, purged_offset) as purged_seq
+    from collections where next_offset - 1 > deleted_offset and id >= $1 order by id limit $2";
+const OFFSET_AT: &str = "
+    select collections.*, seq_at(id, purged_offset) as purged_seq, greatest(found, purged_offset) as located
+    from offset_at($1, $2) found left join collections on id = $1";
+const SEQ_ID_AT: &str = "
+    select *, seq_at(id, purged_offset) as purged_seq,
+        seq_at(id, greatest(least($2, next_offset), purged_offset)) as located
+    from collections where id = $1";
 const TOMBSTONES: &str =
     "select id, next_offset from collections where deleted_offset > 0 and deleted_offset = next_offset - 1";
 const SIZES: &str = "select id, stored_bytes from collections where has_records";
 const LAST_BATCH: &str =
     "select number, input_position from requests where caller = $1 and collection is not null";
-const DELETE: &str = versioned!("report(null, delete_collections($1, $2, $3))");
-const ADVANCE_CURSOR: &str = versioned!("report($1, advance_cursor($1, $2, $3, $4, $5, $6))");
-const ROLLBACK_CURSOR: &str = versioned!("report($1, rollback_cursor($1, $2, $3, $4, $5, $6))");
-const DELETE_CURSOR: &str = versioned!("report($1, delete_cursor($1, $2, $3, $4, $5))");
-/// Purges collection $1 through SeqId $2, or else through its slowest cursor, unless it lacks a log-wide cursor.
-const PURGE: &str = versioned!(
-    "blocking_cursor, missing, requested, report.*",
-    concat!(
-        "(select ",
-        missing_cursor!("$1"),
-        " as missing, offset_at($1, $2) as requested,
-            (select seq_at($1, min(log_offset)) from cursors where collection = $1) as consumed) seen,
-        purge_collection($1, case when missing is null then coalesce($2, consumed, 0) else 0 end),
-        report($1, results)"
-    )
-);
-const CURSOR_STATE: &str = "
-    select id, $2, log_offset, seq_at(id, log_offset), coalesce(generation, cursor_generation)
-    from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
+const DELETE: &str = "select * from report(null, delete_collections($1, $2, $3))";
+const PURGE: &str = "select blocking_cursor, report.* from purge_collection($1, $2), report($1, results)";
+const HAVING_ATTRIBUTE: &str = "select collection from attributes where collection = any($1) and key = $2";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
 /// Every way to lose commits starts another server or copies the rows, which changes the history.
 const PEEK: &str = "
-    select coalesce(purged_offset, 0) + 1, coalesce(next_offset, 1),
-        (select log_offset from cursors where collection = $1 and cursors.name = $2),
-        extract(epoch from pg_postmaster_start_time()) || ' ' || row_origin(metadata.xmin), keys, contents
+    select coalesce(purged_offset, 0) + 1 as first_offset, coalesce(next_offset, 1) as next_offset,
+        (select log_offset from cursors where collection = $1 and cursors.name = $2) as cursor_offset,
+        extract(epoch from pg_postmaster_start_time()) || ' ' || row_origin(metadata.xmin) as history, keys, contents
     from metadata left join collections on id = $1,
         (select array_agg(key) keys, array_agg(value) contents from attributes where collection = $1) found";
 const FIND_ATTRIBUTES: &str =
     "select key, value, collection from attributes where key >= $1 and key < $2 order by key limit $3";
 const LAGGING: &str = "
-    select id, coalesce(next_offset - 1 - consumed, 0), consumed + 1,
+    select id, coalesce(next_offset - 1 - consumed, 0) as backlog, consumed + 1 as first_offset,
         (select unix_micros from batches where collection = id and first_offset <= consumed + 1
-         order by first_offset desc limit 1),
+         order by first_offset desc limit 1) as unix_micros,
         keys, contents
     from unsettled_collections($1),
         lateral (select array_agg(key) keys, array_agg(value) contents from attributes where collection = id) found
     order by id";
 const BACKLOGS: &str = "
-    select id, next_offset - 1 - consumed, consumed + 1,
+    select id, next_offset - 1 - consumed as backlog, consumed + 1 as first_offset,
         (select unix_micros from batches where collection = id and first_offset <= consumed + 1
-         order by first_offset desc limit 1)
+         order by first_offset desc limit 1) as unix_micros
     from (
         select id, next_offset, greatest(purged_offset, log_offset) as consumed
         from collections left join cursors on collection = id and cursors.name = $1
@@ -210,54 +190,17 @@ impl PostgresBackend {
         self.store.runtime.run(self.in_flight.barrier(Some(id)))?
     }
 
-    /// Calls a stored function at most once. Its second and third parameters, which identify the request, are
-    /// inserted into `params`.
-    fn call_idempotent(&self, sql: &'static str, mut params: Vec<Param>) -> Result<Response> {
-        let query = move |caller, number| {
-            params.splice(1..1, params![caller, number]);
-            Query::write(sql, params)
-        };
-        self.store.run(|store| async move { store.database.call_idempotent(query, store.deadline()).await })
-    }
-
     /// Converts between a log offset and a SeqId. Also returns the collection's status.
     fn locate(&self, sql: &'static str, id: StreamId, position: u64) -> Result<(CollectionStatus, u64)> {
         let query = Query::read(sql, params![uuid(id), to_bigint(position)]);
         let (status, response) =
             self.store.run(|store| async move { store.query_collection(id, query).await })?;
-        Ok((status, response.rows.first().map_or(Ok(0), |row| get_u64(row, 6))?))
+        Ok((status, response.rows.first().map_or(Ok(0), |row| get_u64(row, "located"))?))
     }
 
     /// Refreshes the cache after a write. Errors are ignored because the write itself has succeeded.
     fn refresh(&self, id: StreamId) {
         let _ = self.collection(id);
-    }
-
-    /// Deletes the purged rows of a collection, or of all collections, in the background. The purge point
-    /// must already be replicated.
-    fn spawn_reclaim(&self, id: Option<StreamId>) {
-        let store = Arc::clone(&self.store);
-        self.store.runtime.spawn(async move {
-            let result = match id {
-                Some(id) => store.reclaim(vec![uuid(id)]).await,
-                None => store.reclaim_all().await,
-            };
-            if let Err(error) = result {
-                report_background_error("reclaim", &error);
-            }
-        });
-    }
-
-    /// Refuses to remove a log-wide cursor from an existing collection.
-    fn check_removable(&self, id: StreamId, name: &str) -> Result<()> {
-        let has_cursor = |id| self.cursor_state(id, name).map(|state| state.cursor.is_some());
-        if id != StreamId::ALL && has_cursor(StreamId::ALL)? && has_cursor(id)? {
-            let status = self.collection(id)?;
-            if status.last_deleted.next() < status.log_offsets.end {
-                return Err(log_wide_cursor_error(name).into());
-            }
-        }
-        Ok(())
     }
 }
 
@@ -302,17 +245,21 @@ impl Backend for PostgresBackend {
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
-        let mut records =
-            self.store.run(|store| async move { store.read(id, from, max_records, max_bytes).await })?;
-        // A payload keeps its whole row in memory, which would let a small result far exceed `max_bytes`.
-        if records.iter().map(|record| record.payload.len()).sum::<usize>() < 2 * TARGET_ROW_BYTES {
-            records.iter_mut().for_each(|record| record.payload = record.payload.to_vec().into());
-        }
-        Ok(records)
+        let limits = PageLimits { records: max_records, bytes: max_bytes };
+        self.store.run(|store| async move { read::read(&store, id, from, limits).await })
     }
 
     fn read_page(&self, id: StreamId, from: ReadFrom) -> Result<Vec<Record>> {
-        self.store.run(|store| async move { store.read_rows(id, from, PAGE_RECORDS, PAGE_BYTES).await })
+        self.store.run(|store| async move { read::read_rows(&store, id, from, PageLimits::SCAN).await })
+    }
+
+    fn read_many(&self, requests: &[PageRequest], total: PageLimits) -> Result<Vec<Result<Page>>> {
+        let requests = requests.to_vec();
+        self.store.run(|store| async move { read::read_many(&store, &requests, total).await })
+    }
+
+    fn save_many(&self, saves: &[Save], may_wait: bool) -> Result<Vec<Saved>> {
+        cursors::save_many(&self.store, saves, may_wait)
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
@@ -324,28 +271,27 @@ impl Backend for PostgresBackend {
             return Ok(Vec::new());
         };
         let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
-        let decode = |row: &Row| {
-            let name = get::<Option<&[u8]>>(row, 7)?.map(|name| String::from_utf8_lossy(name).into_owned());
-            Ok(CollectionInfo::new(get_id(row, 6)?, name, decode_status(Some(row))?))
-        };
+        let decode = |row: &Row| decode_info(get_id(row, "id")?, row);
         self.store.read_durable(query)?.rows.iter().map(decode).collect()
     }
 
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
         let rows = self.store.call(Query::read(SIZES, params![]))?.rows;
-        rows.iter().map(|row| Ok((get_id(row, 0)?, get_u64(row, 1)?))).collect()
+        rows.iter().map(|row| Ok((get_id(row, "id")?, get_u64(row, "stored_bytes")?))).collect()
     }
 
     fn name_collection(&self, name: &str) -> Result<()> {
         let id = StreamId::named(name);
-        let query =
-            Query::write(versioned!("name_collection($1, $2)"), params![uuid(id), name.as_bytes().to_vec()]);
+        let query = Query::write(
+            "select * from name_collection($1, $2)",
+            params![uuid(id), name.as_bytes().to_vec()],
+        );
         self.store.call(query).map(drop)
     }
 
     fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
         let query = Query::read(LAST_BATCH, params![Uuid::from_bytes(*producer.as_bytes())]);
-        let decode = |row| Ok((get_u64(row, 0)?, get::<i64>(row, 1)?.cast_unsigned()));
+        let decode = |row| Ok((get_u64(row, "number")?, get::<i64>(row, "input_position")?.cast_unsigned()));
         self.store.read_durable(query)?.rows.first().map(decode).transpose()
     }
 
@@ -359,66 +305,30 @@ impl Backend for PostgresBackend {
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
-        self.store.run(|store| async move { store.cursors(id).await })
+        cursors::list(&self.store, id)
     }
 
     fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
-        let query = Query::read(CURSOR_STATE, params![uuid(id), name.as_bytes().to_vec()]);
-        let response = self.store.read_durable(query)?;
-        let Some(row) = response.rows.first() else { return Ok(CursorState { cursor: None, generation: 0 }) };
-        let cursor = get::<Option<i64>>(row, 2)?.map(|_| decode_cursor(row)).transpose()?;
-        Ok(CursorState { cursor, generation: get_u64(row, 4)? })
+        cursors::state(&self.store, id, name)
     }
 
     fn update_cursor(
         &self,
-        stream: StreamId,
+        id: StreamId,
         name: &str,
         update: CursorUpdate,
         generation: u64,
     ) -> Result<CursorState> {
-        let (sql, position) = match update {
-            CursorUpdate::Advance(to) => (ADVANCE_CURSOR, Some(to)),
-            CursorUpdate::Rollback(to) => (ROLLBACK_CURSOR, Some(to)),
-            CursorUpdate::Drop => {
-                self.check_removable(stream, name)?;
-                (DELETE_CURSOR, None)
-            }
-        };
-        let mut params = params![uuid(stream), name.as_bytes().to_vec(), to_bigint(generation)];
-        if let Some(position) = position {
-            check_cursor_name(name)?;
-            params.extend(params![to_bigint(position.0)]);
-        }
-        let cursor = name.to_owned();
-        let requested = position.unwrap_or_default();
-        let (outcome, seq_id) = self.call_idempotent(sql, params)?.outcome()?;
-        let error = match outcome {
-            Outcome::Done(offset, generation) => {
-                let cursor = Some(Cursor::new(stream, name, seq_id, LogOffset(offset)));
-                return Ok(CursorState { cursor, generation });
-            }
-            Outcome::CursorNotFound(generation) if position.is_none() => {
-                return Ok(CursorState { cursor: None, generation });
-            }
-            Outcome::Purged(upto) => {
-                purged_error(stream, PurgePoint::new(seq_id, LogOffset(upto)), &self.cursors(stream)?)
-            }
-            Outcome::CursorAt(_) => {
-                LogError::CursorDirection { stream: stream.into(), cursor, current: seq_id, requested }
-            }
-            Outcome::CursorReset => LogError::CursorReset { stream: stream.into(), cursor },
-            _ => LogError::CursorNotFound { stream: stream.into(), name: cursor },
-        };
-        Err(error.into())
+        cursors::update(&self.store, id, name, update, generation)
     }
 
     fn set_attribute(&self, id: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
         self.wait_for_batches(id)?;
         let limit = MAX_STREAM_ATTRIBUTES as u64;
         let params = params![uuid(id), key.as_bytes().to_vec(), value.map(Vec::from), to_bigint(limit)];
-        let response =
-            self.call_idempotent(versioned!("report(null, set_attribute($1, $2, $3, $4, $5, $6))"), params)?;
+        let response = self
+            .store
+            .call_idempotent("select * from report(null, set_attribute($1, $2, $3, $4, $5, $6))", params)?;
         if response.outcome()?.0 == Outcome::TooManyAttributes {
             return Err(
                 LogError::Limit { resource: Resource::StreamAttributes, size: limit + 1, limit }.into()
@@ -432,14 +342,27 @@ impl Backend for PostgresBackend {
         response.rows.iter().map(decode_attribute).collect()
     }
 
+    fn having_attribute(&self, ids: &[StreamId], key: &str) -> Result<Vec<StreamId>> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let params = params![Vec::from_iter(ids.iter().copied().map(uuid)), Vec::from(key)];
+        self.store
+            .call(Query::read(HAVING_ATTRIBUTE, params))?
+            .rows
+            .iter()
+            .map(|row| get_id(row, "collection"))
+            .collect()
+    }
+
     fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {
         let response = self.store.call(Query::read(PEEK, params![uuid(id), cursor.as_bytes().to_vec()]))?;
         let row = response.row()?;
         Ok(Peek {
-            log_offsets: LogOffset(get_u64(row, 0)?)..LogOffset(get_u64(row, 1)?),
-            cursor: get::<Option<i64>>(row, 2)?.map(|offset| LogOffset(offset.cast_unsigned())),
-            history: Some(get(row, 3)?),
-            attributes: decode_attributes(row, 4)?,
+            log_offsets: LogOffset(get_u64(row, "first_offset")?)..LogOffset(get_u64(row, "next_offset")?),
+            cursor: get::<Option<i64>>(row, "cursor_offset")?.map(|offset| LogOffset(offset.cast_unsigned())),
+            history: Some(get(row, "history")?),
+            attributes: decode_attributes(row)?,
         })
     }
 
@@ -454,13 +377,13 @@ impl Backend for PostgresBackend {
         let query = Query::read(FIND_ATTRIBUTES, params![Vec::from(start), end, to_bigint(limit as u64)]);
         let mut found = BTreeMap::<_, Attributes>::new();
         for row in &self.store.read_durable(query)?.rows {
-            found.entry(get_id(row, 2)?).or_default().extend([decode_attribute(row)?]);
+            found.entry(get_id(row, "collection")?).or_default().extend([decode_attribute(row)?]);
         }
         Ok(found)
     }
 
     fn clock_micros(&self) -> Result<u64> {
-        self.store.call(Query::maintenance(versioned!("current_log_micros()"), params![]))?.scalar()
+        self.store.call(Query::maintenance("select * from current_log_micros()", params![]))?.scalar()
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
@@ -483,44 +406,34 @@ impl Backend for PostgresBackend {
         let mut lagging = Vec::new();
         let mut settled = Vec::<Uuid>::new();
         for row in &self.store.read_durable(Query::read(LAGGING, params![Vec::from(name)]))?.rows {
-            match get_u64(row, 1)? {
-                0 => settled.push(get(row, 0)?),
-                _ => lagging.push((decode_backlog(row)?, decode_attributes(row, 4)?)),
+            match get_u64(row, "backlog")? {
+                0 => settled.push(get(row, "id")?),
+                _ => lagging.push((decode_backlog(row)?, decode_attributes(row)?)),
             }
         }
         // This only makes later calls cheaper, and must not keep a consumer from freeing a full disk.
         let _ = settled.chunks(ROWS_PER_STATEMENT).try_for_each(|ids| {
             let params = params![ids.to_vec(), Vec::from(name)];
-            self.store.call(Query::maintenance(versioned!("settle_collections($1, $2)"), params)).map(drop)
+            self.store.call(Query::maintenance("select * from settle_collections($1, $2)", params)).map(drop)
         });
         Ok(lagging)
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
-        let blocked = |cursor, current| {
-            let requested = upto.unwrap_or_default();
-            Err(LogError::BlockedByCursor { stream: id.into(), cursor, current, requested }.into())
-        };
-        loop {
-            let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
-            let response = self.store.call(Query::write(PURGE, params))?;
-            let row = response.row()?;
-            let is_held = get::<Option<&[u8]>>(row, 1)?.is_some();
-            let requested = get::<Option<i64>>(row, 2)?;
-            return match response.outcome()? {
-                (Outcome::Done(purged, _), seq_id) if is_held && requested > Some(to_bigint(purged)) => {
-                    blocked(get_name(row, 1)?, seq_id)
-                }
-                (Outcome::Done(_, 0), _) if upto.is_none() && !is_held => Ok(None),
-                (Outcome::Done(purged, _), seq_id) => {
-                    self.spawn_reclaim(Some(id));
-                    Ok(Some(PurgePoint::new(seq_id, LogOffset(purged))))
-                }
-                // A cursor was created or rolled back while the statement waited for its lock.
-                (Outcome::CursorAt(_), _) if upto.is_none() => continue,
-                (Outcome::CursorAt(_), seq_id) => blocked(get_name(row, 0)?, seq_id),
-                _ => Err(decode_error("a purge point")),
-            };
+        let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
+        let response = self.store.call(Query::write(PURGE, params))?;
+        match response.outcome()? {
+            (Outcome::Done(_, 0), _) if upto.is_none() => Ok(None),
+            (Outcome::Done(purged, _), seq_id) => {
+                self.store.spawn_reclaim(Some(id));
+                Ok(Some(PurgePoint::new(seq_id, LogOffset(purged))))
+            }
+            (Outcome::CursorAt(_), current) => {
+                let cursor = get_name(response.row()?, "blocking_cursor")?;
+                let requested = upto.unwrap_or_default();
+                Err(LogError::BlockedByCursor { stream: id.into(), cursor, current, requested }.into())
+            }
+            _ => Err(decode_error("a purge point")),
         }
     }
 
@@ -550,7 +463,7 @@ impl Backend for PostgresBackend {
         }
         let query = move |caller, number| {
             let params = params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1))];
-            let sql = versioned!("report(null, fork_collection($1, $2, $3, $4, $5))");
+            let sql = "select * from report(null, fork_collection($1, $2, $3, $4, $5))";
             Query { overtime: FORK_TIMEOUT, ..Query::write(sql, params) }
         };
         let response = self
@@ -576,7 +489,7 @@ impl Backend for PostgresBackend {
             return out_of_range(format!("a log offset up to {}", LogOffset::MAX_START));
         }
         let query = Query::write(
-            versioned!("report(null, continue_collection($1, $2))"),
+            "select * from report(null, continue_collection($1, $2))",
             params![uuid(id), to_bigint(next.0)],
         );
         match self.store.call(query)?.outcome()?.0 {
@@ -596,9 +509,11 @@ impl Backend for PostgresBackend {
             let offsets: Vec<_> = chunk.iter().map(|(_, start)| to_bigint(start.next.0.max(1))).collect();
             let cursors: Vec<_> =
                 chunk.iter().map(|(_, start)| start.cursor.clone().map(String::into_bytes)).collect();
-            let query =
-                Query::write(versioned!("continue_collections($1, $2, $3)"), params![ids, offsets, cursors]);
-            let skipped: Vec<Uuid> = get(self.store.call(query)?.row()?, 0)?;
+            let query = Query::write(
+                "select * from continue_collections($1, $2, $3)",
+                params![ids, offsets, cursors],
+            );
+            let skipped: Vec<Uuid> = get(self.store.call(query)?.row()?, "continue_collections")?;
             nonempty.extend(skipped.into_iter().map(|id| StreamId::from_bytes(id.into_bytes())));
         }
         Ok(nonempty)
@@ -607,35 +522,35 @@ impl Backend for PostgresBackend {
     fn delete(&self, id: StreamId) -> Result<()> {
         self.wait_for_batches(id)?;
         check_deletable(id, &self.peek(id, "")?.attributes)?;
-        self.call_idempotent(DELETE, params![uuid(id)])?;
+        self.store.call_idempotent(DELETE, params![uuid(id)])?;
         self.refresh(id);
-        self.spawn_reclaim(Some(id));
+        self.store.spawn_reclaim(Some(id));
         Ok(())
     }
 
     fn delete_if_empty(&self, id: StreamId) -> Result<bool> {
         self.wait_for_batches(id)?;
-        let sql = versioned!("report(null, delete_if_empty($1, $2, $3))");
-        let (outcome, _) = self.call_idempotent(sql, params![uuid(id)])?.outcome()?;
+        let sql = "select * from report(null, delete_if_empty($1, $2, $3))";
+        let (outcome, _) = self.store.call_idempotent(sql, params![uuid(id)])?.outcome()?;
         Ok(matches!(outcome, Outcome::Done(..)))
     }
 
     fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
-        let decode = |row: &_| Ok((get_id(row, 0)?, LogOffset(get_u64(row, 1)?)));
+        let decode = |row: &_| Ok((get_id(row, "id")?, LogOffset(get_u64(row, "next_offset")?)));
         self.store.read_durable(Query::read(TOMBSTONES, params![]))?.rows.iter().map(decode).collect()
     }
 
     fn set_migrated(&self, is_migrated: bool) -> Result<bool> {
         // This write must not call `check_version`, which fails once the log is marked.
-        let query = Query::write("select set_migrated($1)", params![is_migrated]);
-        get(self.store.call(query)?.row()?, 0)
+        let query = Query::write("select set_migrated($1)", params![is_migrated]).unversioned();
+        get(self.store.call(query)?.row()?, "set_migrated")
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
         on_accept();
         self.store.runtime.run(self.in_flight.barrier(None))??;
-        self.call_idempotent(DELETE, params![None::<Uuid>])?;
-        self.spawn_reclaim(None);
+        self.store.call_idempotent(DELETE, params![None::<Uuid>])?;
+        self.store.spawn_reclaim(None);
         Ok(())
     }
 
@@ -663,29 +578,19 @@ impl Backend for PostgresBackend {
     }
 }
 
-fn check_cursor_name(name: &str) -> Result<()> {
-    let size = name.len() as u64;
-    let limit = MAX_CURSOR_NAME_BYTES;
-    if size == 0 {
-        return Err(LogError::out_of_range("cursor", "a name of 1 to 255 bytes", "an empty name").into());
-    } else if size > limit {
-        return Err(LogError::Limit { resource: Resource::CursorNameBytes, size, limit }.into());
-    }
-    Ok(())
-}
-
 fn decode_attribute(row: &Row) -> Result<(String, Vec<u8>)> {
-    Ok((get_name(row, 0)?, get(row, 1)?))
+    Ok((get_name(row, "key")?, get(row, "value")?))
 }
 
-/// Decodes an array of keys in `column`, and an array of values in the next one.
-fn decode_attributes(row: &Row, column: usize) -> Result<Attributes> {
+/// Decodes the arrays `keys` and `contents`.
+fn decode_attributes(row: &Row) -> Result<Attributes> {
     let array = |column| get::<Option<Vec<Vec<u8>>>>(row, column).map(Option::unwrap_or_default);
-    let keys = array(column)?.into_iter().map(|key| String::from_utf8_lossy(&key).into_owned());
-    Ok(keys.zip(array(column + 1)?).collect())
+    let keys = array("keys")?.into_iter().map(|key| String::from_utf8_lossy(&key).into_owned());
+    Ok(keys.zip(array("contents")?).collect())
 }
 
 fn decode_backlog(row: &Row) -> Result<Backlog> {
-    let micros = get::<Option<i64>>(row, 3)?.unwrap_or(0);
-    Ok(Backlog::new(get_id(row, 0)?, get_u64(row, 1)?, LogOffset(get_u64(row, 2)?), micros))
+    let first = LogOffset(get_u64(row, "first_offset")?);
+    let micros = get::<Option<i64>>(row, "unix_micros")?.unwrap_or(0);
+    Ok(Backlog::new(get_id(row, "id")?, get_u64(row, "backlog")?, first, micros))
 }

@@ -22,7 +22,6 @@ use crate::commit::CommitCheck;
 use crate::failure::Failure;
 use crate::pool::{Pool, PooledSession};
 use crate::query::{Query, Response, params};
-use crate::schema::versioned;
 use crate::timeline::Timeline;
 
 /// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
@@ -214,7 +213,8 @@ impl Database {
             let mut last_barrier = self.last_barrier.lock().await;
             if last_barrier.0 < min_number {
                 let number = self.barriers_started.fetch_add(1, Ordering::SeqCst) + 1;
-                let response = self.retry(&Query::maintenance(BARRIER, Vec::new()), deadline).await?;
+                let response =
+                    self.retry(&Query::maintenance(BARRIER, Vec::new()).unversioned(), deadline).await?;
                 *last_barrier = (number, response.timeline);
             }
             Ok(last_barrier.1)
@@ -243,7 +243,7 @@ impl Database {
         self.barrier(deadline).await?;
         let was_disk_full = self.was_disk_full.load(Ordering::Relaxed);
         let size = if was_disk_full { FULL_DISK_CHECK_BYTES } else { 1 };
-        self.call(&Query::maintenance(versioned!("check_writable($1)"), params![size]), deadline).await?;
+        self.call(&Query::maintenance("select * from check_writable($1)", params![size]), deadline).await?;
         if was_disk_full {
             self.was_disk_full.store(false, Ordering::Relaxed);
         }
@@ -254,7 +254,7 @@ impl Database {
     pub(crate) async fn tick_clock(&self, deadline: Instant) {
         let host = whoami::hostname().ok().map(String::into_bytes);
         let uptime = MemoryStorage::with_system_clock().uptime_micros();
-        let query = Query::maintenance(versioned!("tick_clock($1, $2)"), params![host, uptime]);
+        let query = Query::maintenance("select * from tick_clock($1, $2)", params![host, uptime]);
         self.attempt(&query, 0, deadline).await;
     }
 

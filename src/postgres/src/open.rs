@@ -58,14 +58,14 @@ async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uu
     let schema = &database.pool.config.schema;
     let query = |sql| async move { database.call(&Query::read(sql, params![]), deadline).await };
     let rows = database.call(&Query::read(schema::INSPECT, params![schema.clone()]), deadline).await?.rows;
-    match rows.first().map(|row| (row.get(0), row.get(1))) {
+    match rows.first().map(|row| (row.get("is_usable"), row.get("has_log"))) {
         Some((false, _)) => {
             return Err(invalid(format!("{address}: permission denied; grant usage on schema {schema}")));
         }
         Some((true, true)) => {}
         _ => return Ok(None),
     }
-    let version: i32 = get(query(STORED_VERSION).await?.row()?, 0)?;
+    let version: i32 = get(query(STORED_VERSION).await?.row()?, "version")?;
     if version < VERSION {
         return Err(invalid(format!(
             "{address}: the log has schema version {version}, but this process supports only version \
@@ -79,7 +79,7 @@ async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uu
         }
         .into());
     }
-    get(query(LOG_ID).await?.row()?, 0).map(Some)
+    get(query(LOG_ID).await?.row()?, "log_id").map(Some)
 }
 
 /// Waits for a standby to connect, since there may be none during a failover.

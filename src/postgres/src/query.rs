@@ -9,6 +9,7 @@ use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
 
 use crate::failure::decode_error;
+use crate::schema::VERSION;
 use crate::timeline::Timeline;
 
 /// Boxes the parameters of a [`Query`].
@@ -49,6 +50,8 @@ pub(crate) struct Query {
     pub(crate) writes: bool,
     /// Whether the statement must not commit after a write from a later epoch.
     pub(crate) is_fenced: bool,
+    /// Whether the statement must fail if the log has another schema version or has been migrated.
+    pub(crate) is_versioned: bool,
     /// Time added to the timeout of each attempt.
     pub(crate) extra_timeout: Duration,
     /// The time for which an attempt may run past the deadline. No attempt starts after the deadline.
@@ -64,6 +67,7 @@ impl Query {
             params,
             writes: false,
             is_fenced: false,
+            is_versioned: false,
             extra_timeout: Duration::ZERO,
             overtime: Duration::ZERO,
             tokens: Vec::new(),
@@ -78,7 +82,21 @@ impl Query {
     /// Creates a write that changes no records or cursors, so that its order among other writes is
     /// irrelevant.
     pub(crate) fn maintenance(sql: &'static str, params: Vec<Param>) -> Self {
-        Query { writes: true, ..Query::read(sql, params) }
+        Query { writes: true, is_versioned: true, ..Query::read(sql, params) }
+    }
+
+    /// Omits the check of the version, for a write that must work before the log exists or after its migration.
+    pub(crate) fn unversioned(self) -> Self {
+        Query { is_versioned: false, ..self }
+    }
+
+    /// Returns the statement to send. The server evaluates a condition without columns first, so the check of the version
+    /// precedes the write.
+    pub(crate) fn text(&self) -> String {
+        match self.is_versioned {
+            true => format!("select * from ({}) versioned where (select check_version({VERSION}))", self.sql),
+            false => self.sql.to_owned(),
+        }
     }
 }
 
@@ -116,25 +134,27 @@ impl Response {
 
     /// Decodes a single `bigint` result, or returns 0 if there are no rows.
     pub(crate) fn scalar(&self) -> Result<u64> {
-        self.rows.first().map_or(Ok(0), |row| get_u64(row, 0))
+        self.rows
+            .first()
+            .map_or(Ok(0), |row| get_u64(row, row.columns().first().map_or("", |column| column.name())))
     }
 }
 
-pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a Row, column: usize) -> Result<T> {
-    row.try_get(column).map_err(|_| decode_error("a column"))
+pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a Row, column: &str) -> Result<T> {
+    row.try_get(column).map_err(|_| decode_error(&format!("column {column}")))
 }
 
-pub(crate) fn get_u64(row: &Row, column: usize) -> Result<u64> {
+pub(crate) fn get_u64(row: &Row, column: &str) -> Result<u64> {
     let value = row.try_get::<_, i64>(column).ok().and_then(|value| u64::try_from(value).ok());
     value.ok_or_else(|| decode_error("a non-negative number"))
 }
 
-pub(crate) fn get_id(row: &Row, column: usize) -> Result<StreamId> {
+pub(crate) fn get_id(row: &Row, column: &str) -> Result<StreamId> {
     let id: Uuid = row.try_get(column).map_err(|_| decode_error("a collection ID"))?;
     Ok(StreamId::from_bytes(id.into_bytes()))
 }
 
-pub(crate) fn get_name(row: &Row, column: usize) -> Result<String> {
+pub(crate) fn get_name(row: &Row, column: &str) -> Result<String> {
     let name = row.try_get(column).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     name.ok_or_else(|| decode_error("a name"))
 }
@@ -154,14 +174,20 @@ pub(crate) enum Outcome {
     OffsetMismatch(u64),
     /// The batch is neither its producer's next nor its last. Contains the last sequence number.
     OutOfSequence(u64),
-    /// The position has been purged. Contains the purge point.
-    Purged(u64),
+    /// The position has been purged. Contains the purge point, and whether that has passed a cursor.
+    Purged(u64, bool),
     /// A cursor's position prevents the operation. Contains that position.
     CursorAt(u64),
     /// The cursor does not exist. Contains its generation.
     CursorNotFound(u64),
     /// The cursor does not have the expected generation.
     CursorReset,
+    /// The cursor belongs to a consumer of all collections.
+    LogWideCursor,
+    /// The SeqId is not in the collection's history. Contains the last one before it that is.
+    Diverged(u64),
+    /// Someone else holds a lock, for which the operation was not to wait.
+    Locked,
     /// The target collection is not empty.
     Exists,
     /// The sequence number belongs to a different or deleted batch.
@@ -181,10 +207,13 @@ impl Outcome {
             "out_of_sequence" => Outcome::OutOfSequence(number),
             "sequence_reused" => Outcome::SequenceReused,
             "records_lost" => Outcome::RecordsLost(number),
-            "purged" => Outcome::Purged(log_offset),
+            "purged" => Outcome::Purged(log_offset, number > 0),
             "blocked_by_cursor" => Outcome::CursorAt(log_offset),
             "cursor_not_found" => Outcome::CursorNotFound(number),
             "cursor_reset" => Outcome::CursorReset,
+            "log_wide_cursor" => Outcome::LogWideCursor,
+            "diverged" => Outcome::Diverged(number),
+            "locked" => Outcome::Locked,
             "not_empty" => Outcome::Exists,
             "too_many_attributes" => Outcome::TooManyAttributes,
             _ => return Err(decode_error(&format!("status {status:?}"))),

@@ -12,34 +12,7 @@ use crate::failure::{Failure, invalid};
 use crate::query::{Query, params};
 use crate::session::{ConnectConfig, Session};
 
-/// Expands to the schema version, as a literal that `concat!` accepts.
-macro_rules! version {
-    () => {
-        1
-    };
-}
-
-/// Builds a statement that checks the schema version and then calls a stored function. Every transaction that
-/// changes data starts with one. It returns `$columns`, or else all of them.
-macro_rules! versioned {
-    ($call:expr) => {
-        versioned!("*", $call)
-    };
-    ($columns:literal, $call:expr) => {
-        concat!(
-            "select ",
-            $columns,
-            " from ",
-            $call,
-            " where (select check_version(",
-            $crate::schema::version!(),
-            "))"
-        )
-    };
-}
-pub(crate) use {version, versioned};
-
-pub(crate) const VERSION: i32 = version!();
+pub(crate) const VERSION: i32 = 1;
 const SCHEMA: &str = include_str!("schema.sql");
 
 /// PostgreSQL silently truncates longer identifiers, which would make two logs share a schema.
@@ -50,8 +23,8 @@ const LOCK: &str = "select pg_advisory_xact_lock(hashtext('stratalog'), hashtext
 /// Returns a row if schema $1 exists: whether the role may use it, and whether it holds a log.
 /// Unlike `to_regclass`, this sees tables that were committed while the transaction waited for [`LOCK`].
 pub(crate) const INSPECT: &str = "
-    select has_schema_privilege(n.oid, 'usage'),
-        exists (select from pg_class where relnamespace = n.oid and relname = 'metadata')
+    select has_schema_privilege(n.oid, 'usage') as is_usable,
+        exists (select from pg_class where relnamespace = n.oid and relname = 'metadata') as has_log
     from pg_namespace n where nspname = $1::text";
 const INSERT: &str = "insert into metadata values ($1, $2)";
 
@@ -122,7 +95,7 @@ async fn begin(session: &mut Session, config: &ConnectConfig) -> Result<(), Fail
     session.begin().await?;
     session.call(&Query::read(LOCK, params![config.schema.clone()])).await?;
     let schema = session.call(&Query::read(INSPECT, params![config.schema.clone()])).await?;
-    if schema.first().is_some_and(|row| row.get(1)) {
+    if schema.first().is_some_and(|row| row.get("has_log")) {
         return Ok(());
     }
     // `if not exists` would require the privilege to create schemas even if this one exists.
@@ -130,5 +103,5 @@ async fn begin(session: &mut Session, config: &ConnectConfig) -> Result<(), Fail
         session.run(&format!("create schema {}", config.quoted_schema())).await?;
     }
     session.run(SCHEMA).await?;
-    session.call(&Query::write(INSERT, params![VERSION, Uuid::new_v4()])).await.map(drop)
+    session.call(&Query::write(INSERT, params![VERSION, Uuid::new_v4()]).unversioned()).await.map(drop)
 }

@@ -307,7 +307,7 @@ impl Session {
             return Ok((statement.clone(), check));
         }
         let types: Vec<_> = query.params.iter().map(|param| param.typed().1).collect();
-        let mut sql = query.sql.to_owned();
+        let mut sql = query.text();
         if let Some(log_id) = self.config.log_id.get().filter(|_| query.writes) {
             // The identity query comes after the commit, so an invalid cast keeps the write out of another log.
             let is_same_log = format!(
@@ -355,7 +355,7 @@ impl Session {
     /// Runs a query in the current transaction, without creating a named statement.
     pub(crate) async fn call(&self, query: &Query) -> Result<Vec<Row>, Failure> {
         let params: Vec<_> = query.params.iter().map(|param| param.typed()).collect();
-        Ok(self.connection.client.query_typed(query.sql, &params).await?)
+        Ok(self.connection.client.query_typed(&query.text(), &params).await?)
     }
 
     /// Runs one or more statements without parameters in the current transaction.

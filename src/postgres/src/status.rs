@@ -6,15 +6,18 @@ use stratalog::SeqId;
 use stratalog::ingest::{IngestStatus, Result};
 use tokio::time::Instant;
 
+use crate::cursors::decode_cursor;
 use crate::database::Database;
 use crate::open::STANDBYS;
 use crate::query::{Query, Response, get_u64, params};
-use crate::store::{Store, decode_cursor};
+use crate::store::Store;
 
-const CURSORS: &str = "select collection, name, log_offset, seq_at(collection, log_offset) from cursors order by collection, name";
+const CURSORS: &str = "
+    select collection, name, log_offset, seq_at(collection, log_offset) as seq_id
+    from cursors order by collection, name";
 const TOTALS: &str = "
-    select coalesce(max(newest_seq), 0), coalesce(sum(stored_bytes), 0)::bigint,
-        (select count(collection) from requests)
+    select coalesce(max(newest_seq), 0), coalesce(sum(stored_bytes), 0)::bigint as bytes,
+        (select count(collection) from requests) as producers
     from collections";
 
 pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
@@ -25,8 +28,8 @@ pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
     status.newest_seq_id = SeqId(totals.scalar()?);
     let stats = pool.stats();
     let metrics = [
-        ("log_bytes", get_u64(totals.row()?, 1)?),
-        ("producers", get_u64(totals.row()?, 2)?),
+        ("log_bytes", get_u64(totals.row()?, "bytes")?),
+        ("producers", get_u64(totals.row()?, "producers")?),
         ("timeline", stats.timeline.into()),
         ("standbys", standbys.scalar()?),
         ("connections_in_use", stats.in_use as u64),

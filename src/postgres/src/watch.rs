@@ -11,7 +11,7 @@ use stratalog::telemetry::report_background_error;
 use tokio::time::{self, Instant};
 
 use crate::query::{Query, get_id, params, to_bigint, uuid};
-use crate::store::{Store, decode_status, select_status};
+use crate::store::{Store, decode_status};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,11 +27,11 @@ const CACHE_CAPACITY: usize = 100_000;
 
 /// Selects those of the collections $1 whose newest SeqId is not $2, whose first log offset is not $3, or whose
 /// last deleted one is not $4.
-const CHANGED: &str = select_status!(
-    ", id from unnest($1, $2, $3, $4) known (id, seq, start, deleted) left join collections using (id)
+const CHANGED: &str = "
+    select known.id as known_id, collections.*, seq_at(id, purged_offset) as purged_seq
+    from unnest($1, $2, $3, $4) known (id, seq, start, deleted) left join collections using (id)
     where coalesce(newest_seq, 0) <> seq or coalesce(purged_offset, 0) + 1 <> start
-        or coalesce(deleted_offset, 0) <> deleted"
-);
+        or coalesce(deleted_offset, 0) <> deleted";
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
@@ -84,7 +84,7 @@ async fn poll(store: &Store) -> Result<()> {
     let is_current = response.rows.is_empty() && store.database.is_recently_confirmed(&response);
     if !is_current && store.database.barrier(store.deadline()).await? == response.timeline {
         for row in &response.rows {
-            let id = get_id(row, 6)?;
+            let id = get_id(row, "known_id")?;
             let current = decode_status(Some(row))?;
             store.cache.rewind(id, before.get(&id).unwrap_or(&current), &current);
             store.publish(id, &current);

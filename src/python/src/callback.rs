@@ -89,6 +89,7 @@ pub(crate) fn report(incident: Incident, id: &SubscriptionId, collection: &Strea
         // `Callback` has logged it, with its traceback.
         Incident::CallbackFailure => return,
         Incident::LogFailure => "report_failure",
+        Incident::Overlap => "report_overlap",
         Incident::Stop => "report_stop",
     };
     let was_running = IS_RUNNING.replace(true);

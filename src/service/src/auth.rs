@@ -40,11 +40,11 @@ impl Role {
             "grpc.health.v1.Health" => return None,
             "grpc.reflection.v1.ServerReflection" => Role::Read,
             "stratalog.v1.Ingest" => match method {
-                "Read" | "Subscribe" | "Watch" | "GetStatus" | "GetCollection" | "Locate"
+                "Read" | "ReadMany" | "Subscribe" | "Watch" | "GetStatus" | "GetCollection" | "Locate"
                 | "ListBacklogs" | "ListCollections" | "GetSizes" | "GetProducer" | "GetCursor"
                 | "GetAttributes" => Role::Read,
-                "Submit" | "SubmitAll" | "AdvanceCursor" | "RollbackCursor" | "DropCursor" | "Fork"
-                | "NameCollection" | "SetAttribute" => Role::Write,
+                "Submit" | "SubmitAll" | "AdvanceCursor" | "SaveCursors" | "RollbackCursor"
+                | "DropCursor" | "Fork" | "NameCollection" | "SetAttribute" => Role::Write,
                 _ => Role::Admin,
             },
             "chroma.LogService" => match method {

@@ -19,8 +19,7 @@ use uuid::Uuid;
 
 use crate::failure::{decode_error, invalid};
 use crate::query::{Outcome, Query, get, params, to_bigint, uuid};
-use crate::schema::versioned;
-use crate::store::{Store, all_collections, missing_cursor};
+use crate::store::Store;
 
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The minimum pause after a round, as a multiple of its duration, which limits the load on the server.
@@ -30,45 +29,18 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const PURGES_PER_COMMIT: usize = 256;
 
-/// Completes a query for expired records, so that it selects the collections whose purge point can move.
-macro_rules! purgeable {
-    ($expired:literal) => {
-        concat!(
-            include_str!($expired),
-            include_str!("purgeable.sql"),
-            "and ($1 is not null or ",
-            missing_cursor!("id"),
-            " is null)"
-        )
-    };
-}
-
-const EXPIRED_BY_TIME: &str = purgeable!("expired_by_time.sql");
-const EXPIRED_BY_TIMESTAMP: &str = purgeable!("expired_by_timestamp.sql");
-const EXPIRED_BY_SIZE: &str = purgeable!("expired_by_size.sql");
-/// Purges the collections $1 through the log offsets $4, except those that lack a log-wide cursor. If $5 is set,
-/// only the cursor of that name counts.
-const PURGE: &str = versioned!(concat!(
-    "report(null, purge_expired($1, $2, $3, array(
-        select case when $5 is not null or ",
-    missing_cursor!("id"),
-    " is null then upto else 0 end
-        from unnest($1, $4) with ordinality expired (id, upto, number) order by number
-    ), $5))"
-));
+// Each query finds the expired records, and then selects the collections whose purge point can move.
+const EXPIRED_BY_TIME: &str = concat!(include_str!("expired_by_time.sql"), include_str!("purgeable.sql"));
+const EXPIRED_BY_TIMESTAMP: &str =
+    concat!(include_str!("expired_by_timestamp.sql"), include_str!("purgeable.sql"));
+const EXPIRED_BY_SIZE: &str = concat!(include_str!("expired_by_size.sql"), include_str!("purgeable.sql"));
+const PURGE: &str = "select * from report(null, purge_expired($1, $2, $3, $4, $5))";
 /// Creates the log-wide cursors that the collections $1 lack, at their purge points.
-const CREATE_MISSING_CURSORS: &str = versioned!(
-    "count(advance_cursor(id, gen_random_uuid(), 1, name, cursor_generation, seq_at(id, purged_offset)))",
-    concat!(
-        "(select id, log_wide.name, cursor_generation, purged_offset from collections, cursors log_wide
-        where id = any($1) and log_wide.collection = ",
-        all_collections!(),
-        " and not exists (select from cursors own where own.collection = id and own.name = log_wide.name)
-        order by id) missing"
-    )
-);
+const CREATE_MISSING_CURSORS: &str = "
+    select count(move_cursor(id, cursor_name, cursor_generation, purged_offset))
+    from (select * from collections, missing_cursors(id) where id = any($1) order by id) missing";
 const TOTALS: &str = "
-    select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_log_micros), 0)
+    select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_log_micros), 0) as newest_log_micros
     from collections where has_records";
 const SIZE_CUTOFF: &str = "select size_cutoff($1)";
 
@@ -138,7 +110,7 @@ impl Policy {
         let rows = find_expired(store, query).await?;
         let mut count = 0;
         for rows in rows.chunks(PURGES_PER_COMMIT) {
-            let points = rows.iter().map(|row| Ok((get::<Uuid>(row, 0)?, get::<i64>(row, 1)?)));
+            let points = rows.iter().map(|row| Ok((get::<Uuid>(row, "id")?, get::<i64>(row, "upto")?)));
             let (ids, offsets): (Vec<_>, Vec<_>) = points.collect::<Result<_>>()?;
             if self.past_cursors {
                 // A cursor that its consumer creates later would start after these records, and hide their loss.
@@ -178,9 +150,9 @@ async fn size_cutoff(store: &Store, max_log_bytes: u64) -> Result<Option<i64>> {
     if totals.scalar()? <= max_log_bytes {
         return Ok(None);
     }
-    let newest: i64 = get(totals.row()?, 1)?;
+    let newest: i64 = get(totals.row()?, "newest_log_micros")?;
     let query =
         Query { overtime: SCAN_TIMEOUT, ..Query::read(SIZE_CUTOFF, params![to_bigint(max_log_bytes)]) };
     let response = store.database.call(&query, store.deadline()).await?;
-    Ok(get::<Option<i64>>(response.row()?, 0)?.map(|cutoff| cutoff.min(newest)))
+    Ok(get::<Option<i64>>(response.row()?, "size_cutoff")?.map(|cutoff| cutoff.min(newest)))
 }

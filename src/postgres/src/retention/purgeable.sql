@@ -8,3 +8,4 @@ where upto > purged_offset
         select from cursors
         where collection = id and log_offset <= purged_offset and ($1::bytea is null or cursors.name = $1)
     )
+    and ($1 is not null or not exists (select from missing_cursors(id)))

@@ -48,6 +48,12 @@ def report_failure(subscription: str, collection: str, error: str) -> None:
         logger.warning("subscription %s to collection %s has failed: %s", subscription, collection, error)
 
 
+def report_overlap(subscription: str, collection: str, error: str) -> None:
+    """Log that someone else has advanced the cursor of a subscription."""
+    if not is_thread_abandoned():
+        logger.warning("subscription %s to collection %s was overtaken: %s", subscription, collection, error)
+
+
 def report_stop(subscription: str, collection: str, error: str) -> None:
     """Log that an error has stopped a subscription."""
     if not is_thread_abandoned():

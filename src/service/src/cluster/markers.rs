@@ -235,6 +235,12 @@ impl Markers {
         self.remove(ingest, DELETED)
     }
 
+    /// Like [`cancel_deletion`](Self::cancel_deletion), with one lookup for many collections.
+    pub(crate) fn cancel_deletions(ingest: &Ingest, ids: &[StreamId]) -> Result<()> {
+        let pending = ingest.admin().having_attribute(ids, DELETED)?;
+        pending.into_iter().try_for_each(|id| ingest.collection(id).remove_attribute(DELETED))
+    }
+
     fn text(&self, key: &str) -> Option<&str> {
         str::from_utf8(self.attributes.get(key)?).ok()
     }

@@ -121,8 +121,8 @@ impl Hooks for Cluster {
         })
     }
 
-    fn note_use(&self, id: StreamId) -> Result<()> {
-        Markers::read(&self.state.ingest, id)?.cancel_deletion(&self.state.ingest)
+    fn note_use(&self, ids: &[StreamId]) -> Result<()> {
+        Markers::cancel_deletions(&self.state.ingest, ids)
     }
 
     /// Chroma's cursors are reserved because they allow purges.

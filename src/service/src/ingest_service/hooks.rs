@@ -16,8 +16,8 @@ pub(crate) trait Hooks: Send + Sync {
     /// Makes an append fail if it is no longer safe to acknowledge, because `history` ended before the commit.
     fn confirm_append(&self, id: StreamId, pending: PendingSubmit, history: String) -> PendingSubmit;
 
-    /// Records that a collection is in use, which cancels a pending deletion. This may block.
-    fn note_use(&self, id: StreamId) -> Result<()>;
+    /// Records that collections are in use, which cancels their pending deletions. This may block.
+    fn note_use(&self, ids: &[StreamId]) -> Result<()>;
 
     /// Returns whether only admins may change the cursors with this name.
     fn is_reserved_cursor(&self, name: &str) -> bool;

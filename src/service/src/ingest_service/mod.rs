@@ -3,6 +3,7 @@
 mod hooks;
 mod idempotency;
 mod read;
+mod save;
 pub(crate) mod snapshot;
 mod submit;
 mod watch;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::backend::CursorUpdate;
-use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, StreamId};
+use stratalog::{CompactOptions, ErrorKind, LogOffset, ProducerId, Retention, SeqId, StreamId, ingest};
 use stratalog_proto::{LAST_APPEND_HEADER, MAX_LISTED_COLLECTIONS};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -104,6 +105,11 @@ impl ingest_server::Ingest for IngestService {
         let (page, _) =
             self.reply(read::read(&self.state, &self.hooks, request.get_ref()).await)?.into_inner();
         Ok(send_page(page))
+    }
+
+    async fn read_many(&self, request: Request<ReadManyRequest>) -> Reply<ReadManyResponse> {
+        let page = self.reply(read::read_many(&self.state, &self.hooks, request.into_inner()).await)?;
+        Ok(send_page(page.into_inner()))
     }
 
     async fn subscribe(&self, request: Request<ReadRequest>) -> Reply<Self::SubscribeStream> {
@@ -248,6 +254,13 @@ impl ingest_server::Ingest for IngestService {
             update_cursor(state, id, name, CursorUpdate::Advance(SeqId(*seq_id)), *generation)
         })
         .await
+    }
+
+    async fn save_cursors(&self, request: Request<SaveCursorsRequest>) -> Reply<SaveCursorsResponse> {
+        let is_admin = is_admin(&request);
+        let hooks = Arc::clone(&self.hooks);
+        self.handle(request, move |state, request| save::save_cursors(state, &*hooks, request, is_admin))
+            .await
     }
 
     async fn rollback_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<CursorState> {
@@ -435,18 +448,33 @@ fn update_cursor(
     update: CursorUpdate,
     generation: Option<u64>,
 ) -> RpcResult<CursorState> {
-    let generation =
-        generation.ok_or_else(|| invalid_argument("generation is required; GetCursor returns it"))?;
-    Ok(state.ingest.admin().update_cursor(id, name, update, generation)?.into())
+    Ok(state.ingest.admin().update_cursor(id, name, update, require_generation(generation)?)?.into())
+}
+
+fn require_generation(generation: Option<u64>) -> RpcResult<u64> {
+    generation.ok_or_else(|| invalid_argument("generation is required; GetCursor returns it"))
+}
+
+/// Converts the error of one entry in a list. One that concerns the whole log fails the call, which the client retries.
+fn to_failure(error: ingest::Error) -> RpcResult<Failure> {
+    if error.kind() == ErrorKind::Reopen {
+        return Err(error.into());
+    }
+    Ok(stratalog_proto::status::to_status(&error).into())
+}
+
+fn is_admin<T>(request: &Request<T>) -> bool {
+    request.extensions().get::<Role>() == Some(&Role::Admin)
 }
 
 fn require_admin<T>(request: &Request<T>, kind: &str, name: &str) -> Result<(), Status> {
-    if request.extensions().get::<Role>() == Some(&Role::Admin) {
-        return Ok(());
-    }
-    Err(Status::permission_denied(format!(
+    if is_admin(request) { Ok(()) } else { Err(reserved(kind, name)) }
+}
+
+fn reserved(kind: &str, name: &str) -> Status {
+    Status::permission_denied(format!(
         "{kind} \"{name:.128}\" is reserved; changing it requires admin rights"
-    )))
+    ))
 }
 
 fn parse_collection(id: &str) -> Result<StreamId, Status> {
@@ -461,7 +489,7 @@ fn parse_optional_collection(id: &str) -> Result<Option<StreamId>, Status> {
 /// collection must not use it, or monitoring would keep deleted collections forever.
 fn touch_collection(hooks: &dyn Hooks, id: &str) -> RpcResult<StreamId> {
     let id = parse_collection(id)?;
-    hooks.note_use(id)?;
+    hooks.note_use(&[id])?;
     Ok(id)
 }
 

@@ -9,7 +9,7 @@ use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use tokio::time::{self, Instant};
 use tonic::Status;
 
-use super::{Hooks, ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
+use super::{Hooks, ResponseStream, parse_collection, shutting_down, spawn_stream};
 use crate::commits::CommitListener;
 use crate::error::RpcResult;
 use crate::limits::{Budget, CallResources, Quota, Reservation};
@@ -26,6 +26,8 @@ const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const PROGRESS_INTERVAL_FACTOR: u32 = 20;
 /// The memory for one watched collection: its table entries, and its status in the queued responses.
 const WATCH_BYTES: u64 = 768;
+/// A request with more refused collections ends the stream, which bounds the memory of a response.
+const MAX_REFUSED: usize = 1_000;
 
 pub(super) fn watch(
     state: &Arc<State>,
@@ -44,17 +46,18 @@ pub(super) fn watch(
         let has_global_order = state.ingest.admin().is_nonblocking();
         let mut ticker = time::interval(MIN_PROGRESS_INTERVAL);
         loop {
-            let (collections, committed) = tokio::select! {
+            let mut response = WatchResponse::default();
+            (response.collections, response.committed) = tokio::select! {
                 request = incoming.next() => {
                     let Some(request) = request? else { return Ok(()) };
                     requests += 1;
-                    let added = update_watch_set(&mut listener, &state.budget, &mut memory, &request)?;
+                    let added = update_watch_set(&mut listener, &state.budget, &mut memory, &request, &mut response)?;
                     let count = request.subscriptions.map_or(listener.collections().len() as u64, u64::from);
                     subscriptions.set(count);
                     let hooks = Arc::clone(&hooks);
-                    state.lookup(move |_| {
-                        request.add.iter().try_for_each(|id| touch_collection(&*hooks, id).map(drop))
-                    }).await?;
+                    let ids = Vec::from_iter(added.iter().copied());
+                    state.lookup(move |_| Ok(hooks.note_use(&ids)?)).await?;
+                    drop(request);
                     CallResources::current().release_request();
                     (statuses(&state, added).await?, 0)
                 }
@@ -72,7 +75,7 @@ pub(super) fn watch(
                 () = state.shutdown.cancelled() => return Err(shutting_down()),
             };
             state.sync_through(SeqId::MAX).await?;
-            if tx.send(Ok(WatchResponse { collections, committed, requests })).await.is_err() {
+            if tx.send(Ok(WatchResponse { requests, ..response })).await.is_err() {
                 return Ok(());
             }
         }
@@ -80,8 +83,8 @@ pub(super) fn watch(
 }
 
 async fn statuses(state: &Arc<State>, ids: HashSet<StreamId>) -> RpcResult<Vec<Collection>> {
-    let status = |state: &State, id| Ok(Collection::new(id, &state.ingest.collection(id).stats()?));
-    state.lookup(move |state| ids.into_iter().map(|id| status(state, id)).collect()).await
+    let described = state.lookup(move |state| Ok(state.ingest.admin().describe(ids)?)).await?;
+    Ok(described.iter().map(|info| Collection::new(info.id, &info.status)).collect())
 }
 
 /// Returns the collections with records after SeqId `reported` and the new committed SeqId, or `None` if the
@@ -112,24 +115,48 @@ async fn progress(
     state.lookup(scan).await
 }
 
-/// Applies a request to the watched set, and returns the collections that it adds.
+/// Applies a request to the watched set, and returns the collections that it adds. Those beyond a limit are
+/// listed in `response`, so that the stream keeps serving the others.
 fn update_watch_set(
     listener: &mut CommitListener,
     budget: &Budget,
     memory: &mut Reservation,
     request: &WatchRequest,
+    response: &mut WatchResponse,
 ) -> Result<HashSet<StreamId>, Status> {
     for id in &request.remove {
         listener.remove(parse_collection(id)?);
     }
-    let added: HashSet<_> = request.add.iter().map(|id| parse_collection(id)).collect::<Result<_, _>>()?;
-    let count = listener.collections().len() + added.difference(listener.collections()).count();
+    let mut added = HashSet::new();
+    for text in &request.add {
+        let id = parse_collection(text)?;
+        let count = listener.collections().len() + usize::from(!listener.collections().contains(&id));
+        match reserve_watches(budget, memory, count) {
+            Ok(()) => {
+                listener.add(id);
+                added.insert(id);
+            }
+            Err(reason) if response.refused.len() == MAX_REFUSED => {
+                return Err(Status::resource_exhausted(reason));
+            }
+            Err(reason) => {
+                response.refused.push(id.to_string());
+                response.refusal = reason;
+            }
+        }
+    }
+    Ok(added)
+}
+
+/// Grows `memory` to hold `count` watched collections, or describes the limit that prevents it.
+fn reserve_watches(budget: &Budget, memory: &mut Reservation, count: usize) -> Result<(), String> {
     if count > MAX_WATCHED_COLLECTIONS {
-        let message = format!("cannot watch {count} collections; the limit is {MAX_WATCHED_COLLECTIONS}");
-        return Err(Status::resource_exhausted(message));
+        return Err(format!(
+            "one client can watch at most {MAX_WATCHED_COLLECTIONS} collections; spread them over several clients or logs"
+        ));
     }
     // The tables do not shrink when collections are removed.
-    budget.grow(Quota::ReadStreams, memory, count as u64 * WATCH_BYTES)?;
-    added.iter().for_each(|id| listener.add(*id));
-    Ok(added)
+    budget.grow(Quota::ReadStreams, memory, count as u64 * WATCH_BYTES).map_err(|_| {
+        "the service has no memory to watch another collection; raise its limits.max_memory_bytes".to_owned()
+    })
 }

@@ -83,7 +83,7 @@ impl Page {
     ) -> Result<Self, Status> {
         let remaining: usize = records.iter().map(|entry| format.encoded_len(entry)).sum();
         let unused_buffer = buffer_bytes(budget).saturating_sub(remaining as u64);
-        memory.shrink_to(PageSize::of(&records).cost(budget) - unused_buffer);
+        memory.shrink_to(PageSize::of(&records).cost(budget) - unused_buffer + other_fields.len() as u64);
         let header = [&messages::header(other_fields.len() + remaining)?, other_fields].concat();
         Ok(Page { records: records.into_iter(), format, header, remaining, memory: Arc::new(memory) })
     }

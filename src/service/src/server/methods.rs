@@ -55,7 +55,7 @@ impl Methods {
                     _ => Concurrency::Unlimited,
                 };
                 let quota = match method.name() {
-                    "PullLogs" | "Read" => Quota::ReadCalls,
+                    "PullLogs" | "Read" | "ReadMany" => Quota::ReadCalls,
                     "SubmitAll" => Quota::WriteStreams,
                     _ if method.server_streaming() => Quota::ReadStreams,
                     _ => Quota::OtherCalls,

@@ -4,7 +4,10 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use super::{Backend, CursorState, CursorUpdate, PAGE_BYTES, PAGE_RECORDS, ReadFrom, StatusCache};
+use super::combiner::Combiner;
+use super::{
+    Backend, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Save, Saved, StatusCache, answer_all,
+};
 use crate::hub::{BatchLimits, Feed, FeedReader};
 use crate::log::metadata::claims::{Claims, CursorStore};
 use crate::outcome::{self, CollectionStatus};
@@ -13,12 +16,23 @@ use crate::{CommitObserver, ErrorKind, LogOffset, PurgePoint, Record, Result, Se
 /// A feed that serves the hub's non-blocking queries from a [`StatusCache`].
 #[derive(Clone)]
 pub(crate) struct CachedFeed {
-    pub(crate) backend: Arc<dyn Backend>,
-    pub(crate) cache: Arc<StatusCache>,
-    pub(crate) claims: Arc<Claims>,
+    backend: Arc<dyn Backend>,
+    cache: Arc<StatusCache>,
+    claims: Arc<Claims>,
+    reads: Arc<Combiner<PageRequest, outcome::Result<Page>>>,
+    saves: Arc<Combiner<Save, Saved>>,
 }
 
 impl CachedFeed {
+    pub(crate) fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>) -> Self {
+        let address = &backend.info().address;
+        let reader = Arc::clone(&backend);
+        let reads = Arc::new(Combiner::new(address, move |list| reader.read_many(list, PageLimits::SCAN)));
+        let saver = Arc::clone(&backend);
+        let saves = Arc::new(Combiner::new(address, move |list| saver.save_many(list, false)));
+        CachedFeed { backend, cache, claims: Arc::new(Claims::new()), reads, saves }
+    }
+
     /// Runs a request for a subscription.
     ///
     /// A server that also rejects a status query no longer accepts our credentials. That can be fixed, so it
@@ -76,20 +90,20 @@ impl Feed for CachedFeed {
         newest(&self.cache.get(stream)?)
     }
 
-    fn fetch_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
-        Ok(newest(&self.backend.collection(stream)?))
+    fn fetch_newest(&self, streams: &[StreamId]) -> Result<Vec<(SeqId, LogOffset)>> {
+        let requests: Vec<_> = streams.iter().copied().map(PageRequest::status).collect();
+        let pages = answer_all(&requests, |list| self.backend.read_many(list, PageLimits::SCAN))?;
+        pages.into_iter().map(|page| Ok(newest(&page?.collection.status).unwrap_or_default())).collect()
     }
 
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
-        let end = end.unwrap_or(SeqId::MAX);
-        let limits = BatchLimits { records: 1, bytes: PAGE_BYTES };
+        let limits = PageLimits { records: 1, ..PageLimits::SCAN };
         Ok(Box::new(PagedReader {
             feed: self.clone(),
-            stream,
-            position: after,
-            end,
+            next: PageRequest { id: stream, after, limits, cursor: None },
+            end: end.unwrap_or(SeqId::MAX),
             page: VecDeque::new(),
-            limits,
+            cursor: None,
         }))
     }
 
@@ -112,28 +126,16 @@ impl Feed for CachedFeed {
     }
 
     fn check_position(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        match self.backend.log_offset_at(stream, seq_id) {
-            // The position is checked before the lookup, and a corrupt record must not keep a consumer from
-            // starting after it.
-            Err(error) if error.kind() == ErrorKind::Repair => Ok(()),
-            result => Ok(result.map(drop)?),
+        Ok(self.reads.call(PageRequest { after: seq_id, ..PageRequest::status(stream) })?.map(drop)?)
+    }
+
+    fn save(&self, save: Save) -> Result<Result<LogOffset>> {
+        match self.request(save.stream, || self.saves.call(save.clone()))? {
+            Saved::Locked => {
+                answer_all(&[save], |list| self.backend.save_many(list, true))?.remove(0).into_result()
+            }
+            saved => saved.into_result(),
         }
-    }
-
-    fn store_position(
-        &self,
-        stream: StreamId,
-        name: &str,
-        seq_id: SeqId,
-        generation: u64,
-        _purge: bool,
-    ) -> Result<()> {
-        let advance = || self.backend.update_cursor(stream, name, CursorUpdate::Advance(seq_id), generation);
-        Ok(self.request(stream, advance).map(drop)?)
-    }
-
-    fn purge_consumed(&self, stream: StreamId) -> Result<LogOffset> {
-        Ok(self.backend.purge(stream, None)?.map_or(LogOffset(0), |purged| purged.log_offset))
     }
 
     fn invalidations(&self) -> u64 {
@@ -163,40 +165,46 @@ fn newest(status: &CollectionStatus) -> Option<(SeqId, LogOffset)> {
 #[derive(Debug)]
 struct PagedReader {
     feed: CachedFeed,
-    stream: StreamId,
-    /// All records up to this SeqId have been fetched.
-    position: SeqId,
+    /// The request for the next page. Its limits double with each page, so that a fast consumer makes few requests,
+    /// while one that has to give up its reader discards little more than it has consumed.
+    next: PageRequest,
     end: SeqId,
     page: VecDeque<Record>,
-    /// The size of the next page. It doubles with each page, so that a fast consumer makes few requests, while one that
-    /// has to give up its reader discards no more than it has consumed.
-    limits: BatchLimits,
+    cursor: Option<CursorState>,
 }
 
 impl PagedReader {
     fn is_caught_up(&self) -> bool {
-        self.position >= self.end
-            || self.feed.cache.get(self.stream).is_some_and(|status| status.newest_seq_id <= self.position)
+        let PageRequest { id, after, .. } = self.next;
+        after >= self.end || self.feed.cache.get(id).is_some_and(|status| status.newest_seq_id <= after)
+    }
+
+    fn read_page(&mut self) -> Result<()> {
+        let page = self.feed.request(self.next.id, || self.feed.reads.call(self.next.clone()))??;
+        let PageLimits { records, bytes } = self.next.limits;
+        self.next.limits = PageLimits { records: 2 * records, bytes: 2 * bytes }.within(PageLimits::SCAN);
+        self.next.after = page.records.last().map_or(self.next.after, |last| last.seq_id);
+        self.page = page.records.into();
+        self.cursor = page.cursor;
+        Ok(())
     }
 }
 
 impl FeedReader for PagedReader {
     fn next_record(&mut self) -> Result<Option<Record>> {
         if self.needs_request() {
-            let records = self.limits.records.min(PAGE_RECORDS);
-            let bytes = self.limits.bytes.min(PAGE_BYTES);
-            let read = || self.feed.backend.read(self.stream, ReadFrom::After(self.position), records, bytes);
-            self.page = self.feed.request(self.stream, read)?.into();
-            self.limits = BatchLimits { records: 2 * records, bytes: 2 * bytes };
-            if let Some(last) = self.page.back() {
-                self.position = last.seq_id;
-            }
+            self.read_page()?;
         }
         Ok(self.page.pop_front_if(|record| record.seq_id <= self.end))
     }
 
-    fn expect_batch(&mut self, limits: BatchLimits) {
-        self.limits = limits;
+    fn prepare(&mut self, BatchLimits { records, bytes }: BatchLimits, cursor: Option<&str>) {
+        self.next.limits = PageLimits { records, bytes }.within(PageLimits::SCAN);
+        self.next.cursor = cursor.map(str::to_owned);
+    }
+
+    fn cursor_state(&self) -> Option<CursorState> {
+        self.cursor.clone()
     }
 
     fn needs_request(&self) -> bool {

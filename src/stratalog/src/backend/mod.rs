@@ -6,7 +6,9 @@
 //! network backends.
 
 mod cache;
+mod combiner;
 mod feed;
+mod lists;
 mod local;
 mod repeats;
 
@@ -17,6 +19,8 @@ use std::time::Duration;
 
 pub use cache::StatusCache;
 pub(crate) use feed::CachedFeed;
+pub(crate) use lists::answer_all;
+pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
 pub(crate) use local::LocalBackend;
 
 pub use crate::batch::AppendOptions;
@@ -27,7 +31,7 @@ pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 pub use crate::log::metadata::cursors::log_wide_cursor_error;
 use crate::log::stats::CompactReport;
-pub use crate::log::{CursorState, CursorUpdate, MIGRATED};
+pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, Saved};
 use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
@@ -183,9 +187,23 @@ pub trait Backend: Send + Sync {
     /// Fetches the status of a collection and refreshes its entry in the [`StatusCache`].
     fn collection(&self, id: StreamId) -> Result<CollectionStatus>;
 
-    /// Loads a collection into the [`StatusCache`] and keeps the entry up to date while it is in use.
-    fn watch(&self, id: StreamId) -> Result<()> {
-        self.collection(id).map(drop)
+    /// Reads from up to [`MAX_LIST_LEN`] collections, and refreshes their entries in the [`StatusCache`].
+    ///
+    /// This answers the first request, and in order as many more as fit within `total`, which is not zero. Only the first
+    /// record of the first page may exceed it.
+    fn read_many(&self, requests: &[PageRequest], total: PageLimits) -> Result<Vec<Result<Page>>>;
+
+    /// Durably applies up to [`MAX_LIST_LEN`] saves in one commit. This may handle only the first of them, and returns
+    /// the result of each that it has handled.
+    ///
+    /// A backend whose locks can be held for long returns [`Saved::Locked`] instead of delaying the other saves. With
+    /// `may_wait`, there is only one save, which waits for its locks.
+    fn save_many(&self, saves: &[Save], may_wait: bool) -> Result<Vec<Saved>>;
+
+    /// Keeps the entries of collections in the [`StatusCache`] up to date while they are in use. Returns a result for
+    /// each. The default suits a backend that polls for all collections in use.
+    fn watch(&self, ids: &[StreamId]) -> Result<Vec<Result<()>>> {
+        Ok(vec![Ok(()); ids.len()])
     }
 
     /// Lists up to `limit` collections that have held a record and are not deleted, in order of ID, starting
@@ -244,6 +262,15 @@ pub trait Backend: Send + Sync {
 
     /// Returns the attributes of a collection.
     fn attributes(&self, id: StreamId) -> Result<Attributes>;
+
+    /// Returns those of the collections that have the attribute `key`, without waiting for replication.
+    fn having_attribute(&self, ids: &[StreamId], key: &str) -> Result<Vec<StreamId>> {
+        let mut found = Vec::new();
+        for &id in ids {
+            found.extend(self.attributes(id)?.contains_key(key).then_some(id));
+        }
+        Ok(found)
+    }
 
     /// Returns the state of a collection and one of its cursors, without waiting for replication.
     fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {

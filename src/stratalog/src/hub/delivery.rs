@@ -228,11 +228,17 @@ fn check_first_cursor(
 fn has_cursor_moved(feed: &dyn Feed, subscription: &Subscription, task: &Task) -> bool {
     // A consumer that advances the cursor itself must keep its lease, or a late advance would undo the rollback.
     let Some(name) = subscription.cursor() else { return false };
-    // If this request fails, the save still makes the same check.
-    feed.cursor_state(subscription.stream, name).is_ok_and(|state| {
-        state.generation != subscription.generation()
-            || state.cursor.is_some_and(|cursor| cursor.seq_id > task.reader.position())
-    })
+    let state = task.reader.cursor_state().or_else(|| feed.cursor_state(subscription.stream, name).ok());
+    // Without a state, the save still makes the same check.
+    let Some(state) = state else { return false };
+    if state.generation != subscription.generation() {
+        return true;
+    }
+    let is_ahead = state.cursor.is_some_and(|cursor| cursor.seq_id > task.reader.position());
+    if is_ahead {
+        subscription.report_overlap();
+    }
+    is_ahead
 }
 
 /// Decides whether a newly read batch should wait for more records.
@@ -311,6 +317,9 @@ fn describe_panic(origin: &str, payload: Box<dyn Any + Send>) -> String {
 
 fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error) -> Outcome {
     task.reader.rewind();
+    if matches!(error, Error::Purged { past_cursor: false, .. }) && subscription.is_supervised() {
+        subscription.report_overlap();
+    }
     match error.named(&subscription.name) {
         Error::Closed => Outcome::Terminated(Termination::Closed),
         error if is_displacement(subscription, &error) => displace(subscription),
@@ -354,16 +363,25 @@ fn displace(subscription: &Subscription) -> Outcome {
 
 /// Stores the consumed position in the subscription's cursor, if an update is pending.
 fn save_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
-    let (Some(seq_id), Some(name)) = (subscription.unsaved(), subscription.cursor()) else { return Ok(()) };
+    let (Some(save), Some(name)) = (subscription.pending_save(), subscription.cursor()) else {
+        return Ok(());
+    };
     let feed = &state.feed;
-    let stream = subscription.stream;
     let describe =
         |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
-    let result = feed.store_position(stream, name, seq_id, subscription.generation(), task.purges.is_some());
+    let result = feed.save(save);
+    if matches!(result, Err(Error::CursorDirection { .. })) {
+        subscription.report_overlap();
+    }
     match result.map_err(|error| subscription.incarnation.explain(feed.as_ref(), error)) {
+        Ok(purged) => {
+            if let Some(purges) = &mut task.purges {
+                purges.after_advance(subscription, purged);
+            }
+        }
         Err(error) if is_displacement(subscription, &error) => return Err(displace(subscription)),
-        // Someone else may have advanced the cursor further.
-        Ok(()) | Err(Error::CursorDirection { .. }) => {}
+        // Someone else has advanced the cursor further.
+        Err(Error::CursorDirection { .. }) => {}
         Err(Error::Closed) => return Err(Outcome::Terminated(Termination::Closed)),
         Err(Error::Deleted { .. }) => return Err(stop_deleted(subscription)),
         // The update may have been applied, but it is idempotent and so safe to retry.
@@ -384,9 +402,6 @@ fn save_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -
         Err(error) => return Err(Outcome::Failed(Incident::LogFailure, describe(error))),
     }
     task.attempts = 0;
-    if let Some(purges) = &mut task.purges {
-        purges.after_advance(feed.as_ref(), subscription);
-    }
     subscription.mark_stored();
     state.scheduler().notify_position_waiters();
     Ok(())

@@ -15,6 +15,10 @@ pub(crate) struct Incarnation {
 }
 
 impl Incarnation {
+    pub(crate) fn new(stream: StreamId, last_deleted: LogOffset) -> Self {
+        Incarnation { stream, last_deleted }
+    }
+
     /// Returns the newest incarnation that `feed` knows of. Non-blocking.
     pub(crate) fn current(feed: &dyn Feed, stream: StreamId) -> Self {
         Incarnation { stream, last_deleted: feed.last_deleted(stream) }
@@ -45,7 +49,7 @@ impl Incarnation {
             return error;
         }
         // A remote feed may not have heard of the deletion yet.
-        match feed.fetch_newest(self.stream).and_then(|_| self.check(feed)) {
+        match feed.fetch_newest(&[self.stream]).and_then(|_| self.check(feed)) {
             Err(cause) if matches!(cause, Error::Deleted { .. }) || cause.is_unavailable() => cause,
             _ => error,
         }

@@ -35,7 +35,7 @@ pub(crate) use feed::{Feed, FeedReader};
 pub use handle::Subscription;
 pub(crate) use incarnation::Incarnation;
 pub use interrupt::Interrupt;
-pub(crate) use options::{BatchLimits, Supervision};
+pub(crate) use options::{BatchLimits, OpenedCursor, Supervision};
 pub use options::{Delivery, PullOptions, Start, SubscribeOptions};
 pub use pull::Pull;
 pub(crate) use reports::Reporter;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::reports::{ReportHook, Reporter};
-use super::{ConsumeError, Incarnation, Interrupt, SubscriptionId};
+use super::{ConsumeError, Incarnation, SubscriptionId};
 use crate::error::{Error, Result};
 use crate::ids::SeqId;
-use crate::log::Record;
+use crate::log::{Cursor, Record};
 use crate::options::check_range;
 
 /// Prevents a callback that fails immediately from causing a busy loop.
@@ -97,11 +97,20 @@ pub struct SubscribeOptions {
 /// [displaced](super::Subscription::is_displaced).
 #[derive(Debug, Clone)]
 pub(crate) struct Supervision {
-    /// The incarnation of the stream whose records the callback expects.
-    pub(crate) incarnation: Incarnation,
+    pub(crate) opened: OpenedCursor,
+    /// This is shared by the subscriptions of one consumer.
     pub(crate) reporter: Arc<Reporter>,
-    /// Raised when the supervisor stops, which cannot cancel a subscription that is still starting.
-    pub(crate) interrupt: Interrupt,
+}
+
+/// A cursor that a supervisor has found or created, together with those of other streams.
+#[derive(Debug, Clone)]
+pub(crate) struct OpenedCursor {
+    pub(crate) cursor: Cursor,
+    pub(crate) generation: u64,
+    /// The incarnation whose name the supervisor has read.
+    pub(crate) incarnation: Incarnation,
+    /// The feed's invalidations before the cursor was read.
+    pub(crate) invalidations: u64,
 }
 
 impl SubscribeOptions {

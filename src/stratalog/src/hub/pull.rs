@@ -151,7 +151,7 @@ impl Pull {
     pub fn check_not_deleted(&self) -> Result<()> {
         self.state.check_open()?;
         let feed = self.state.feed.as_ref();
-        feed.fetch_newest(self.stream.id())?;
+        feed.fetch_newest(&[self.stream.id()])?;
         self.incarnation
             .map_or(Ok(()), |incarnation| incarnation.check(feed))
             .map_err(|error| error.named(&self.stream))

@@ -8,7 +8,7 @@ use super::shared::{Request, SharedBatch, SharedReader};
 use super::{Feed, FeedReader};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
-use crate::log::Record;
+use crate::log::{CursorState, Record};
 
 /// The records of a batch, which are either owned or shared with other consumers.
 #[derive(Default)]
@@ -65,6 +65,8 @@ pub(super) struct BatchReader {
     shared: Option<Arc<SharedReader>>,
     /// Whether the last batch was shared or reached the end of the stream.
     is_current: bool,
+    /// The cursor whose state a remote feed returns with the records.
+    cursor: Option<String>,
 }
 
 impl BatchReader {
@@ -84,7 +86,23 @@ impl BatchReader {
             has_failed: false,
             shared: None,
             is_current: false,
+            cursor: None,
         }
+    }
+
+    /// Records that the start was found in the log when the feed had `invalidations`, so that it needs no check.
+    pub(super) fn trust_start(&mut self, invalidations: u64) {
+        self.invalidations = invalidations;
+    }
+
+    /// Makes each request for records also look up a cursor.
+    pub(super) fn watch_cursor(&mut self, name: Option<&str>) {
+        self.cursor = name.map(str::to_owned);
+    }
+
+    /// Returns the state of that cursor when the last batch was requested, if the feed makes requests.
+    pub(super) fn cursor_state(&self) -> Option<CursorState> {
+        self.reader.as_ref()?.cursor_state()
     }
 
     /// Lets this reader share records with the stream's other consumers.
@@ -135,9 +153,11 @@ impl BatchReader {
     #[cold]
     fn check_position(&mut self, feed: &dyn Feed) -> Result<()> {
         self.rewind();
-        // This corrects the cached status, from which `position` would otherwise advance to a lost SeqId.
-        feed.fetch_newest(self.stream)?;
+        // This also corrects the cached status, from which `position` would otherwise advance to a lost SeqId.
         feed.check_position(self.stream, self.consumed)?;
+        if self.position == self.consumed {
+            return Ok(());
+        }
         match feed.check_position(self.stream, self.position) {
             Err(Error::Diverged { .. }) => self.position = self.consumed,
             result => result?,
@@ -267,7 +287,9 @@ impl BatchReader {
             if !feed.is_read_only() && is_caught_up() {
                 return Ok(None);
             }
-            self.reader.insert(feed.read(self.stream, self.position, self.end)?).expect_batch(limits);
+            self.reader
+                .insert(feed.read(self.stream, self.position, self.end)?)
+                .prepare(limits, self.cursor.as_deref());
         }
         match &mut self.reader {
             Some(reader) => reader.next_record(),

@@ -76,6 +76,8 @@ pub enum Incident {
     CallbackFailure,
     /// The subscription has failed to start, read, advance its cursor or purge.
     LogFailure,
+    /// Someone else has advanced the cursor, which is not a failure.
+    Overlap,
     /// An error has stopped the subscription.
     Stop,
 }
@@ -88,6 +90,7 @@ pub(super) type ReportHook = fn(Incident, &SubscriptionId, &StreamName, &str);
 pub(crate) struct Reporter {
     callback_failures: ReportLimit,
     log_failures: ReportLimit,
+    overlaps: ReportLimit,
     stops: ReportLimit,
     hook: Option<ReportHook>,
 }
@@ -102,6 +105,7 @@ impl Reporter {
         let (limit, count): (_, fn(u64)) = match incident {
             Incident::CallbackFailure => (&self.callback_failures, telemetry::subscription_failures),
             Incident::LogFailure => (&self.log_failures, telemetry::subscription_failures),
+            Incident::Overlap => (&self.overlaps, drop),
             Incident::Stop => (&self.stops, telemetry::subscription_stops),
         };
         count(1);
@@ -109,6 +113,8 @@ impl Reporter {
         let error = format!("{error}{omissions}");
         if incident == Incident::Stop {
             event!(ERROR, "a subscription has stopped", subscription = id, stream = stream, error = error);
+        } else if incident == Incident::Overlap {
+            event!(WARN, "a subscription was overtaken", subscription = id, stream = stream, error = error);
         } else {
             event!(WARN, "a subscription has failed", subscription = id, stream = stream, error = error);
         }

@@ -13,8 +13,8 @@ use super::shared::SharedReader;
 use super::{Feed, Incarnation, Interrupt, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
-use crate::log::Record;
 use crate::log::metadata::claims::Lease;
+use crate::log::{Advance, Record, Save};
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
 
@@ -178,7 +178,7 @@ pub(super) struct Subscription {
     pub(super) notified: AtomicBool,
     /// Once set, the callback must not be called again.
     cancelled: Arc<AtomicBool>,
-    /// Raised when the subscription is cancelled, or its supervisor stops.
+    /// Raised when the subscription is cancelled.
     pub(super) interrupt: Interrupt,
     /// See [`is_displaced`](super::Subscription::is_displaced).
     pub(super) displaced: AtomicBool,
@@ -304,8 +304,7 @@ impl Subscription {
         let cancelled = Arc::new(AtomicBool::new(false));
         let interrupt = Interrupt::when({
             let cancelled = Arc::clone(&cancelled);
-            let supervisor = options.supervision.as_ref().map(|supervision| supervision.interrupt.clone());
-            move || cancelled.load(Ordering::SeqCst) || supervisor.as_ref().is_some_and(Interrupt::is_raised)
+            move || cancelled.load(Ordering::SeqCst)
         });
         Subscription {
             key,
@@ -343,8 +342,15 @@ impl Subscription {
     }
 
     /// Returns the position to store in the cursor, if that lags behind what has been consumed.
-    pub(super) fn unsaved(&self) -> Option<SeqId> {
+    fn unsaved(&self) -> Option<SeqId> {
         self.progress.lock().unsaved
+    }
+
+    /// Returns the save that stores that position.
+    pub(super) fn pending_save(&self) -> Option<Save> {
+        let seq_id = self.unsaved()?;
+        let advance = Advance { cursor: self.cursor()?.to_owned(), seq_id, generation: self.generation() };
+        Some(Save { stream: self.stream, advance: Some(advance), purge: self.options.purge })
     }
 
     /// Returns whether the records through `seq_id` have been consumed, and stored in the cursor if there is one.
@@ -379,6 +385,11 @@ impl Subscription {
             self.generation.store(lease.as_deref().copied().unwrap_or_default(), Ordering::SeqCst);
             task.lease = lease.filter(|_| self.cursor().is_none());
             task.reader = BatchReader::new(self.stream, start, self.options.end, self.options.allow_unsynced);
+            if let Some(supervision) = &self.options.supervision {
+                task.reader.trust_start(supervision.opened.invalidations);
+                task.reader.watch_cursor(self.cursor());
+                self.progress.lock().log_offset = Some(supervision.opened.cursor.log_offset);
+            }
         }
         self.position.store(start.0, Ordering::SeqCst);
     }
@@ -491,6 +502,17 @@ impl Subscription {
         }
     }
 
+    /// Reports that the cursor has passed records that this subscription has not consumed.
+    pub(super) fn report_overlap(&self) {
+        if let Some(name) = self.cursor() {
+            let message = format!(
+                "someone else has advanced cursor {name:?}; if two consumers are using it, stop one, because records \
+                 can arrive twice and out of order"
+            );
+            self.reporter.report(Incident::Overlap, &self.id, &self.name, &message);
+        }
+    }
+
     /// Reports that the backend cannot learn of new records.
     pub(super) fn report_outage(&self, error: &str) {
         self.reporter.report(Incident::LogFailure, &self.id, &self.name, error);
@@ -528,6 +550,7 @@ impl Subscription {
     pub(super) fn status(
         &self,
         feed: &dyn Feed,
+        newest: (SeqId, LogOffset),
         phase: Phase,
         waiting_for_worker: bool,
     ) -> SubscriptionStatus {
@@ -536,7 +559,7 @@ impl Subscription {
             let progress = self.progress.lock();
             (progress.clone(), self.position())
         };
-        let (log_offset, lag_records) = self.lag(feed, progress.log_offset, seq_id);
+        let (log_offset, lag_records) = self.lag(feed, newest, progress.log_offset, seq_id);
         // The position also passes the records of other streams, which this subscription does not sync.
         let seq_id = if self.options.allow_unsynced { seq_id } else { seq_id.min(feed.durable()) };
         let state = match progress.interruption(phase) {
@@ -560,10 +583,16 @@ impl Subscription {
     }
 
     /// Returns the log offset at `seq_id` and the number of records that remain in the range.
-    fn lag(&self, feed: &dyn Feed, offset: Option<LogOffset>, seq_id: SeqId) -> (LogOffset, u64) {
+    fn lag(
+        &self,
+        feed: &dyn Feed,
+        newest: (SeqId, LogOffset),
+        offset: Option<LogOffset>,
+        seq_id: SeqId,
+    ) -> (LogOffset, u64) {
         let stream = self.stream;
         let end = self.options.end;
-        let (last_seq_id, last) = feed.fetch_newest(stream).ok().flatten().unwrap_or_default();
+        let (last_seq_id, last) = newest;
         if last_seq_id <= seq_id || end.is_some_and(|end| end <= seq_id) {
             return (offset.unwrap_or(last), 0);
         }

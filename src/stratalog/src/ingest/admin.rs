@@ -3,19 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
-use super::{CollectionInfo, Ingest, OperationRecord, PendingSubmit, Result};
-use crate::backend::{Attributes, CollectionStart, CursorState, CursorUpdate, Peek};
+use super::{CollectionInfo, Error, Ingest, LogRecord, OperationRecord, PendingSubmit, Result};
+use crate::backend::{
+    Attributes, CollectionStart, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Peek, Save, Saved,
+    answer_all,
+};
 use crate::log::metadata::cursors::check_cursor_name;
+use crate::record::decode_prefix;
 use crate::{
-    Backlog, CommitObserver, Cursor, Error as LogError, LogOffset, ProducerId, SeqId, StreamId, StreamName,
+    Backlog, CommitObserver, Cursor, Error as LogError, LogOffset, ProducerId, Record, SeqId, StreamId,
+    StreamName,
 };
 
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
 /// purge points and cursors in one frame.
 const CONTINUE_CHUNK: usize = 1 << 17;
-
-/// The maximum number of collections that one request lists in order to find their names.
-const FIND_PAGE: usize = 1_000;
 
 /// Operations for serving or migrating a log, returned by [`Ingest::admin`]. They are not part of the
 /// documented API, and can change in any release.
@@ -129,19 +131,37 @@ impl Admin<'_> {
         Ok(self.find_collections([id].into())?.pop())
     }
 
-    /// Like [`find_collection`](Self::find_collection) for many collections, with one request for each page of them.
-    pub fn find_collections(&self, mut ids: BTreeSet<StreamId>) -> Result<Vec<StreamName>> {
-        let mut found = Vec::new();
-        while let Some(&first) = ids.first() {
-            let before = u128::from_be_bytes(*first.as_bytes()).checked_sub(1).map(StreamId::from_u128);
-            let page = self.list_collections(before, ids.len().min(FIND_PAGE))?;
-            let Some(last) = page.last().map(|info| info.id.max(first)) else { break };
-            let wanted = page.into_iter().filter(|info| ids.contains(&info.id));
-            found.extend(wanted.map(|info| info.name.map_or(info.id.into(), StreamName::verbatim)));
-            ids = ids.split_off(&last);
-            ids.remove(&last);
-        }
-        Ok(found)
+    /// Like [`find_collection`](Self::find_collection) for many collections.
+    pub fn find_collections(&self, ids: BTreeSet<StreamId>) -> Result<Vec<StreamName>> {
+        Ok(self.describe(ids)?.iter().filter_map(CollectionInfo::existing_name).collect())
+    }
+
+    /// Returns the name and status of each collection, whether it exists or not, with one request for many of them.
+    pub fn describe(&self, ids: impl IntoIterator<Item = StreamId>) -> Result<Vec<CollectionInfo>> {
+        let requests: Vec<_> = ids.into_iter().map(PageRequest::status).collect();
+        let pages = answer_all(&requests, |list| self.read_many(list, PageLimits::SCAN))?;
+        pages.into_iter().map(|page| Ok(page?.collection)).collect()
+    }
+
+    /// See [`Backend::read_many`](crate::backend::Backend::read_many).
+    pub fn read_many(&self, requests: &[PageRequest], total: PageLimits) -> Result<Vec<Result<Page>>> {
+        self.0.backend()?.read_many(requests, total)
+    }
+
+    /// Decodes the records of a collection up to the first invalid one, and fails if that is the first of all.
+    pub fn decode(&self, collection: StreamId, records: Vec<Record>) -> Result<Vec<LogRecord>> {
+        decode_prefix(&collection.into(), records.into_iter()).map_err(Error::NotARecord)
+    }
+
+    /// Like [`Backend::save_many`](crate::backend::Backend::save_many), but handles all saves.
+    pub fn save_many(&self, saves: &[Save], may_wait: bool) -> Result<Vec<Saved>> {
+        let backend = self.0.backend()?;
+        answer_all(saves, |list| backend.save_many(if may_wait { &list[..1] } else { list }, may_wait))
+    }
+
+    /// Returns those of the collections that have the attribute `key`. A failover may undo that.
+    pub fn having_attribute(&self, ids: &[StreamId], key: &str) -> Result<Vec<StreamId>> {
+        self.0.backend()?.having_attribute(ids, key)
     }
 
     /// Returns the state of a collection and one of its cursors in one round trip. A failover may undo it.

@@ -14,7 +14,6 @@ use super::{
 use crate::backend::{Backend, CachedFeed, LocalBackend, StatusCache};
 use crate::hub::{Feed, SharedHub};
 use crate::log::SnapshotReport;
-use crate::log::metadata::claims::Claims;
 use crate::log::stats::CompactReport;
 use crate::options::{DEFAULT_CALLBACK_THREADS, check_callback_threads};
 use crate::telemetry::event;
@@ -106,11 +105,7 @@ impl Ingest {
     ) -> Result<Self> {
         let threads = max_callback_threads.unwrap_or(DEFAULT_CALLBACK_THREADS);
         check_callback_threads(threads)?;
-        let feed = CachedFeed {
-            backend: Arc::clone(&backend),
-            cache: Arc::clone(&cache),
-            claims: Arc::new(Claims::new()),
-        };
+        let feed = CachedFeed::new(Arc::clone(&backend), Arc::clone(&cache));
         let hub = SharedHub::new(Arc::new(feed), threads);
         Ok(Ingest::assemble(hub, backend, Source::Remote(cache), Delivery::default()))
     }
@@ -496,10 +491,19 @@ impl Ingest {
     /// Refreshes the status of a remote collection and keeps it cached until the returned guard is dropped.
     pub(super) fn watch(&self, collection: StreamId) -> Result<Option<impl Sized>> {
         let backend = self.backend()?;
-        let Source::Remote(cache) = &self.0.source else { return Ok(None) };
-        let guard = cache.pin(collection);
-        backend.watch(collection)?;
+        let Some(guard) = self.pin(collection) else { return Ok(None) };
+        backend.watch(&[collection])?.into_iter().collect::<Result<()>>()?;
+        // The updates may lag behind writes that other clients have just completed.
+        backend.collection(collection)?;
         Ok(Some(guard))
+    }
+
+    /// Keeps the status of a remote collection cached until the returned guard is dropped.
+    pub(super) fn pin(&self, collection: StreamId) -> Option<impl Sized> {
+        match &self.0.source {
+            Source::Local(_) => None,
+            Source::Remote(cache) => Some(cache.pin(collection)),
+        }
     }
 
     pub(super) fn encode<'a>(&self, records: &'a impl Operations) -> Result<Cow<'a, Batch>> {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::{Cursor, LogOffset, PurgePoint, SeqId, StreamId, SubscriptionStatus};
+use crate::{Cursor, LogOffset, PurgePoint, SeqId, StreamId, StreamName, SubscriptionStatus};
 
 /// The status of a collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,6 +74,12 @@ impl CollectionInfo {
     #[must_use]
     pub fn new(id: StreamId, name: Option<String>, status: CollectionStatus) -> Self {
         CollectionInfo { id, name, status }
+    }
+
+    /// Returns the collection with its stored name, unless it has never held a record or is deleted.
+    pub(crate) fn existing_name(&self) -> Option<StreamName> {
+        let exists = self.status.log_offsets.end.previous() > self.status.last_deleted;
+        exists.then(|| self.name.clone().map_or(self.id.into(), StreamName::verbatim))
     }
 }
 

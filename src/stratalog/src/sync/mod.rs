@@ -13,7 +13,8 @@ mod scheduled;
 
 pub(crate) use gate::Gate;
 pub(crate) use ordered::{
-    Layer, OrderedMutex, OrderedMutexGuard, OrderedReadGuard, OrderedRwLock, OrderedWriteGuard, Rank,
+    Layer, OrderedGuard, OrderedMutex, OrderedMutexGuard, OrderedReadGuard, OrderedRwLock, OrderedWriteGuard,
+    Rank,
 };
 
 #[cfg(not(shuttle))]

@@ -1,6 +1,7 @@
 //! Ranked locks, which detect lock order violations in debug and shuttle builds.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -156,6 +157,18 @@ impl<T> OrderedRwLock<T> {
     pub(crate) fn write(&self) -> OrderedWriteGuard<'_, T> {
         self.rank.check();
         OrderedGuard { guard: self.inner.write(), _rank: self.rank.hold() }
+    }
+
+    /// Acquires several of `locks`, which have the same rank, in the order of their indexes. `locks` must not be empty.
+    pub(crate) fn lock_each<'a, G>(
+        locks: &'a [Self],
+        indexes: BTreeSet<usize>,
+        lock: impl Fn(&'a RwLock<T>) -> G,
+    ) -> OrderedGuard<Vec<G>> {
+        let rank = locks[0].rank;
+        rank.check();
+        let guard = indexes.into_iter().map(|index| lock(&locks[index].inner)).collect();
+        OrderedGuard { guard, _rank: rank.hold() }
     }
 }
 

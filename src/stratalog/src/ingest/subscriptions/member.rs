@@ -29,6 +29,11 @@ impl Member {
             || self.subscription.as_ref().is_ok_and(Subscription::is_displaced)
     }
 
+    /// Returns the number of consecutive attempts to subscribe that have failed, up to this one.
+    pub(super) fn failed_starts(&self) -> u32 {
+        self.subscription.as_ref().map_or_else(|failure| failure.attempts, |_| 0)
+    }
+
     pub(super) fn health(&self) -> Health {
         match &self.subscription {
             Ok(subscription) => subscription.health(),

@@ -5,6 +5,7 @@
 //! holds the results. A collection that is consumed and stays idle after a restart costs nothing.
 
 mod member;
+mod opening;
 mod roster;
 mod supervisor;
 

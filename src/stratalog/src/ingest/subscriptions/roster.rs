@@ -18,13 +18,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::member::Member;
+use crate::backend::MAX_LIST_LEN;
 use crate::ingest::{Error, Result};
 use crate::pool::Task;
 use crate::sync::{Condvar, Instant, Mutex, MutexGuard};
 use crate::{CommitObserver, Error as LogError, StreamId};
 
-/// The number of visits that can run at once, so that the cursors of new subscriptions share a sync.
+/// The number of tasks that make visits, each of which may be waiting for a response or a lock.
 const VISITORS: usize = 16;
+/// The number of collections that share their requests. A list also needs room for the log-wide cursor.
+const MAX_SHARED_VISITS: usize = MAX_LIST_LEN - 1;
 
 /// What a collection is waiting for. The [module's comment](self) lists the transitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,6 +46,8 @@ struct Entry {
     state: State,
     /// The latest attempt, or `None` before the first.
     member: Option<Arc<Member>>,
+    /// Whether the next visit must not be shared, because it may have to wait for a lock.
+    is_contended: bool,
 }
 
 /// What the supervisor shares with its handle, with ending subscriptions and with committing threads.
@@ -63,8 +68,8 @@ struct Table {
     entries: HashMap<StreamId, Entry>,
     /// An index of the entries that are [`State::Due`], by time.
     due: BTreeSet<(Instant, StreamId)>,
-    /// The visitors are woken in turn.
-    last_woken: usize,
+    /// Whether each visitor is making visits.
+    is_busy: [bool; VISITORS],
     /// The reason why all delivery has ended.
     end: Option<Error>,
 }
@@ -75,7 +80,7 @@ impl Table {
     }
 
     fn set_state(&mut self, id: StreamId, state: State) -> &mut Entry {
-        let entry = self.entries.entry(id).or_insert(Entry { state, member: None });
+        let entry = self.entries.entry(id).or_insert(Entry { state, member: None, is_contended: false });
         if let State::Due(time) = entry.state {
             self.due.remove(&(time, id));
         }
@@ -129,11 +134,16 @@ impl Roster {
             }
             None | Some(State::Due(_) | State::Running | State::Stopped) => {
                 table.set_state(id, State::Due(now));
-                table.last_woken = (table.last_woken + 1) % VISITORS;
-                let visitor = &self.visitors[table.last_woken];
-                drop(table);
-                visitor.notify();
+                self.wake_visitor(table);
             }
+        }
+    }
+
+    /// Wakes a free visitor. If there is none, the first one to finish finds the visits that are due.
+    fn wake_visitor(&self, table: MutexGuard<'_, Table>) {
+        if let Some(index) = table.is_busy.iter().position(|is_busy| !is_busy) {
+            drop(table);
+            self.visitors[index].notify();
         }
     }
 
@@ -143,12 +153,35 @@ impl Roster {
         table.due.first().filter(|_| table.end.is_none()).map(|(time, _)| *time)
     }
 
-    /// Starts the visit that has been due the longest, and returns its collection and that collection's member.
-    pub(super) fn begin_visit(&self) -> Option<(StreamId, Option<Arc<Member>>)> {
+    /// Starts the visits that have been due the longest, and returns their collections with those collections' members.
+    pub(super) fn begin_visits(&self, visitor: usize) -> Vec<(StreamId, Option<Arc<Member>>)> {
         let mut table = self.table.lock();
-        let &(_, id) =
-            table.due.first().filter(|(time, _)| table.end.is_none() && *time <= Instant::now())?;
-        Some((id, table.set_state(id, State::Visiting { has_new_event: false }).member.clone()))
+        let now = Instant::now();
+        let due = table.due.iter().take_while(|(time, _)| table.end.is_none() && *time <= now);
+        let mut ids: Vec<_> = due.map(|(_, id)| *id).take(MAX_SHARED_VISITS).collect();
+        let is_contended = |id: &StreamId| table.entries.get(id).is_some_and(|entry| entry.is_contended);
+        if ids.first().is_some_and(is_contended) {
+            ids.truncate(1);
+        } else {
+            ids.retain(|id| !is_contended(id));
+        }
+        let begin = |id| {
+            let entry = table.set_state(id, State::Visiting { has_new_event: false });
+            entry.is_contended = false;
+            (id, entry.member.clone())
+        };
+        let visits: Vec<_> = ids.into_iter().map(begin).collect();
+        table.is_busy[visitor] = !visits.is_empty();
+        // These visits may take long, so another visitor has to see to the remaining ones.
+        if !visits.is_empty() && !table.due.is_empty() {
+            self.wake_visitor(table);
+        }
+        visits
+    }
+
+    /// Ends a visit that could not create the collection's cursor, which gets a visit of its own at `time`.
+    pub(super) fn postpone_visit(&self, id: StreamId, time: Instant) {
+        self.table.lock().set_state(id, State::Due(time)).is_contended = true;
     }
 
     /// Ends a visit with the collection's member and next state, or with `None` if it does not exist.

@@ -87,17 +87,22 @@ impl<'a> ClaimedCursor<'a> {
                     }
                 }
             };
-            let lease = Lease::new(generation);
-            self.edit(|slot| {
-                let claim = slot.get_or_insert_default();
-                claim.generation = Some(generation);
-                claim.exists = true;
-                claim.is_pinned = true;
-                claim.leases.push(Arc::downgrade(&lease));
-            });
-            return Ok((cursor, lease));
+            return Ok((cursor, self.adopt(generation)));
         }
         Err(self.reset_error())
+    }
+
+    /// Claims a cursor that was found with `generation` after a call to [`settle`](Self::settle).
+    pub(crate) fn adopt(&self, generation: u64) -> Lease {
+        let lease = Lease::new(generation);
+        self.edit(|slot| {
+            let claim = slot.get_or_insert_default();
+            claim.generation = Some(generation);
+            claim.exists = true;
+            claim.is_pinned = true;
+            claim.leases.push(Arc::downgrade(&lease));
+        });
+        lease
     }
 
     pub(crate) fn advance(&self, seq_id: SeqId) -> Result<Cursor> {
@@ -218,7 +223,7 @@ impl<'a> ClaimedCursor<'a> {
 
     /// Starts a new generation if a rollback or removal has an unknown outcome, so that it cannot take effect
     /// after the handle's next call.
-    fn settle(&self) -> Result<()> {
+    pub(crate) fn settle(&self) -> Result<()> {
         if !self.edit(|slot| slot.as_ref().is_some_and(|claim| claim.is_unsettled)) {
             return Ok(());
         }

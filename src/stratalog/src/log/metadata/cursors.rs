@@ -68,6 +68,50 @@ pub enum CursorUpdate {
     Drop,
 }
 
+/// What a consumer stores for one stream. See [`Backend::save_many`](crate::backend::Backend::save_many).
+#[derive(Debug, Clone)]
+pub struct Save {
+    /// The stream.
+    pub stream: StreamId,
+    /// The cursor to advance, if any.
+    pub advance: Option<Advance>,
+    /// Whether to purge the records that all cursors have then passed.
+    pub purge: bool,
+}
+
+/// A [`CursorUpdate::Advance`] with its condition.
+#[derive(Debug, Clone)]
+pub struct Advance {
+    /// The cursor's name.
+    pub cursor: String,
+    /// The new position.
+    pub seq_id: SeqId,
+    /// The generation that the cursor must have.
+    pub generation: u64,
+}
+
+/// The result of a [`Save`].
+#[derive(Debug, Clone)]
+pub enum Saved {
+    /// The cursor is saved. This holds the stream's last purged log offset, or the reason why the purge has failed.
+    Done(Result<LogOffset>),
+    /// The advance was refused, and nothing has changed.
+    Refused(Error),
+    /// Someone else holds a lock on the stream, and nothing has changed.
+    Locked,
+}
+
+impl Saved {
+    /// Returns the result of the advance, which holds that of the purge. The save must have waited for its locks.
+    pub(crate) fn into_result(self) -> Result<Result<LogOffset>> {
+        match self {
+            Saved::Done(purged) => Ok(purged),
+            Saved::Refused(error) => Err(error),
+            Saved::Locked => Err(Error::Internal("a save did not wait for its lock")),
+        }
+    }
+}
+
 /// Assigns generations, and holds those of the cursors that do not exist.
 ///
 /// A cursor's own generation is stored in its control records. Missing cursors need no tombstones, because
@@ -124,8 +168,8 @@ pub fn log_wide_cursor_error(name: &str) -> Error {
     ))
 }
 
-pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
-    Resource::Cursors.check(metadata.read().cursor_count() + 1, MAX_CURSORS)
+pub(crate) fn check_cursor_count(metadata: &Metadata, added: usize) -> Result<()> {
+    Resource::Cursors.check(metadata.read().cursor_count() + added, MAX_CURSORS)
 }
 
 /// Maps each queried cursor name to a superset of the streams that have records after that cursor.

@@ -7,12 +7,17 @@
 //! |---|---|---|
 //! | [Shared](StreamLocks::shared) | Advancing an existing cursor, and purging | Both only move a position forward, so neither can invalidate the other's check |
 //! | [Exclusive](StreamLocks::exclusive) | Creating, rolling back or removing a cursor, and all other changes to one stream | A purge must not miss the cursor, and an advance must not outlive its generation |
-//! | [All](StreamLocks::all) | Forks, retention, and other changes to several streams | No thread ever holds the locks of two streams |
+//! | [All](StreamLocks::all) | Forks, retention, and other changes to several streams | They may concern any stream |
+//!
+//! A save of many cursors locks their streams together, in the order of their stripes.
 
 use crate::ids::StreamId;
 use crate::log::deferred::{self, DeferGuard};
 use crate::log::lock_order;
-use crate::sync::{OrderedReadGuard, OrderedRwLock, OrderedWriteGuard};
+use crate::sync::{
+    OrderedGuard, OrderedReadGuard, OrderedRwLock, OrderedWriteGuard, RwLock, RwLockReadGuard,
+    RwLockWriteGuard,
+};
 
 /// The number of groups into which streams are divided. It is prime, so that sequential IDs spread evenly too.
 pub(crate) const STRIPES: usize = 251;
@@ -37,8 +42,8 @@ pub(crate) struct StreamGuard<'a> {
 
 #[expect(dead_code, reason = "the guards are only dropped")]
 enum Held<'a> {
-    Shared(OrderedReadGuard<'a, ()>, OrderedReadGuard<'a, ()>),
-    Exclusive(OrderedReadGuard<'a, ()>, OrderedWriteGuard<'a, ()>),
+    Shared(OrderedReadGuard<'a, ()>, OrderedGuard<Vec<RwLockReadGuard<'a, ()>>>),
+    Exclusive(OrderedReadGuard<'a, ()>, OrderedGuard<Vec<RwLockWriteGuard<'a, ()>>>),
     All(OrderedWriteGuard<'a, ()>),
 }
 
@@ -58,12 +63,25 @@ impl StreamLocks {
 
     /// Prevents every change to `stream`, except that its cursors and its purge point may advance.
     pub(crate) fn shared(&self, stream: StreamId) -> StreamGuard<'_> {
-        Held::Shared(self.all.read(), self.stripes[stripe(stream)].read()).into()
+        self.each_shared([stream])
+    }
+
+    /// Like [`shared`](Self::shared), for several streams.
+    pub(crate) fn each_shared(&self, streams: impl IntoIterator<Item = StreamId>) -> StreamGuard<'_> {
+        let stripes = streams.into_iter().map(stripe).collect();
+        Held::Shared(self.all.read(), OrderedRwLock::lock_each(&self.stripes, stripes, RwLock::read)).into()
     }
 
     /// Prevents every change to the cursors, purge point and attributes of `stream`.
     pub(crate) fn exclusive(&self, stream: StreamId) -> StreamGuard<'_> {
-        Held::Exclusive(self.all.read(), self.stripes[stripe(stream)].write()).into()
+        self.each_exclusive([stream])
+    }
+
+    /// Like [`exclusive`](Self::exclusive), for several streams.
+    pub(crate) fn each_exclusive(&self, streams: impl IntoIterator<Item = StreamId>) -> StreamGuard<'_> {
+        let stripes = streams.into_iter().map(stripe).collect();
+        Held::Exclusive(self.all.read(), OrderedRwLock::lock_each(&self.stripes, stripes, RwLock::write))
+            .into()
     }
 
     /// Like [`exclusive`](Self::exclusive), for every stream.
