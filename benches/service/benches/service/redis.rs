@@ -30,6 +30,39 @@ impl Redis {
     }
 }
 
+#[allow(dead_code, reason = "only the benchmark of a remote consumer uses these")]
+impl Redis {
+    /// Creates the consumer group, which starts at the first record.
+    pub(crate) fn create_group(&self) -> Result<()> {
+        let encode = |out: &mut _| command(out, &[b"XGROUP", b"CREATE", b"log", b"group", b"0", b"MKSTREAM"]);
+        self.call(encode, |reader| reader.line().map(drop))
+    }
+
+    /// Waits for the group's next page and visits it, and then acknowledges and removes it in one round trip.
+    pub(crate) fn consume(&self, visit: Visitor<'_>) -> Result<()> {
+        let read = format!("XREADGROUP GROUP group consumer COUNT {PAGE_RECORDS} BLOCK 0 STREAMS log >");
+        let read = Vec::from_iter(read.split(' ').map(str::as_bytes));
+        let mut ids = Vec::new();
+        self.call(
+            |out| command(out, &read),
+            |reader| {
+                // The response is `[[stream, entries]]`.
+                length(reader, '*')?;
+                length(reader, '*')?;
+                string(reader)?;
+                entries(reader, |id| ids.push(id.to_vec()), visit)
+            },
+        )?;
+        let last = ids.last().context("the page is empty")?;
+        let mut acknowledge: Vec<&[u8]> = vec![b"XACK", b"log", b"group"];
+        acknowledge.extend(ids.iter().map(Vec::as_slice));
+        self.call(
+            |out| command(out, &acknowledge).and_then(|()| command(out, &[b"XTRIM", b"log", b"MINID", last])),
+            |reader| (0..2).try_for_each(|_| length(reader, ':').map(drop)),
+        )
+    }
+}
+
 impl Client for Redis {
     fn start_server(dir: &Path) -> Result<(Process, String)> {
         // Redis cannot choose a port itself.
@@ -76,18 +109,8 @@ impl Client for Redis {
             let start = [b"(", &last_id[..]].concat();
             let encode =
                 |out: &mut _| command(out, &[b"XRANGE", b"log", &start, b"+", b"COUNT", limit.as_bytes()]);
-            let count = self.call(encode, |reader| {
-                let count = length(reader, '*')?;
-                // Each entry is `[ID, [field, value]]`.
-                for _ in 0..count {
-                    length(reader, '*')?;
-                    string(reader)?.clone_into(&mut last_id);
-                    length(reader, '*')?;
-                    string(reader)?;
-                    visit(string(reader)?);
-                }
-                Ok(count)
-            })?;
+            let count =
+                self.call(encode, |reader| entries(reader, |id| id.clone_into(&mut last_id), visit))?;
             if count < PAGE_RECORDS {
                 return Ok(());
             }
@@ -127,7 +150,20 @@ fn command(out: &mut Vec<u8>, arguments: &[&[u8]]) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the header of an array (`*`) or a string (`$`).
+/// Visits an array of stream entries, each of which is `[ID, [field, value]]`, and returns its length.
+fn entries(reader: &mut Reader, mut visit_id: impl FnMut(&[u8]), visit: Visitor<'_>) -> Result<usize> {
+    let count = length(reader, '*')?;
+    for _ in 0..count {
+        length(reader, '*')?;
+        visit_id(string(reader)?);
+        length(reader, '*')?;
+        string(reader)?;
+        visit(string(reader)?);
+    }
+    Ok(count)
+}
+
+/// Reads an integer (`:`), or the header of an array (`*`) or a string (`$`).
 fn length(reader: &mut Reader, kind: char) -> Result<usize> {
     let line = reader.line()?;
     let length = line.strip_prefix(kind).and_then(|digits| digits.parse().ok());
