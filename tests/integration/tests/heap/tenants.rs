@@ -1,11 +1,11 @@
-//! The memory of a consumer whose subscriptions outnumber its threads.
+//! The memory of consumers that read a little from each of many places.
 
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use stratalog::ingest::{IngestOptions, OperationRecord};
-use stratalog::{Durability, Options, ReadMode, Start, SubscribeOptions};
+use stratalog::{Durability, LogOffset, Options, ReadMode, Start, SubscribeOptions};
 use testkit::TIMEOUT;
 
 use crate::allocator::{heap_bytes, serialize};
@@ -32,4 +32,18 @@ fn queued_subscription_holds_no_records() {
     });
     let peak = (0..2 * TENANTS).map(|_| rx.recv_timeout(TIMEOUT).unwrap()).max().unwrap();
     assert!(peak < before + (3 << 20), "the consumer took {} bytes", peak - before);
+}
+
+/// The service counts only the payloads of a page against its budget.
+#[test]
+fn page_holds_only_its_own_records() {
+    let _guard = serialize();
+    let dir = tempfile::tempdir().unwrap();
+    let ingest =
+        IngestOptions::new().log(Options::new().read_mode(ReadMode::Positioned)).open(dir.path()).unwrap();
+    ingest.submit_embeddings("a", &vec![OperationRecord::add("a").embedding([0.5; 32]); 4_000]).unwrap();
+
+    let before = heap_bytes();
+    let _pages = [(); 100].map(|()| ingest.collection("a").read_page(LogOffset(1), 1, 1 << 20).unwrap());
+    assert!(heap_bytes() < before + (3 << 20), "the pages take {} bytes", heap_bytes() - before);
 }
