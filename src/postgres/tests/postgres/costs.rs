@@ -1,10 +1,12 @@
 //! The number of statements, commits and rows that operations cost, as counted by the server.
 
+use std::sync::mpsc;
 use std::thread;
 use std::time::Instant;
 
 use stratalog::backend::CursorUpdate;
-use stratalog::{LogOffset, Retention, SeqId};
+use stratalog::{LogOffset, Retention, SeqId, Start, SubscribeOptions};
+use testkit::{TIMEOUT, wait_until};
 
 use crate::daemon::Daemon;
 use crate::servers::PrivateServer;
@@ -42,9 +44,7 @@ fn measure(server: &PrivateServer, task: impl FnOnce()) -> Cost {
     cost
 }
 
-#[test]
-#[ignore = "needs PostgreSQL"]
-fn operations_do_no_redundant_work() {
+fn counting_server() -> PrivateServer {
     let server = PrivateServer::start();
     server.sql("alter system set shared_preload_libraries = pg_stat_statements");
     server.set("autovacuum", "off");
@@ -52,6 +52,38 @@ fn operations_do_no_redundant_work() {
     server.control("start", 1);
     server.sql("create extension pg_stat_statements");
     server.set("pg_stat_statements.track", "all");
+    server
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn consumer_starts_with_fewer_statements_than_tenants() {
+    const TENANTS: u64 = 1_000;
+    let server = counting_server();
+    // The second round is a restart, in which the cursors exist.
+    for _ in 0..2 {
+        let producer = options("log").connect(&server.address).unwrap();
+        (0..TENANTS)
+            .for_each(|n| drop(producer.collection(collection(n.into())).submit(&[record("a")]).unwrap()));
+        producer.close().unwrap();
+        let consumer = options("log").connect(&server.address).unwrap();
+        let cost = measure(&server, || {
+            let (tx, rx) = mpsc::channel();
+            let options = SubscribeOptions::from(Start::cursor("c")).purge(true);
+            let _all =
+                consumer.subscribe_all(options, move |_, entries| Ok(tx.send(entries.len())?)).unwrap();
+            (0..TENANTS).for_each(|_| assert_eq!(rx.recv_timeout(TIMEOUT), Ok(1)));
+            consumer.status().unwrap();
+            wait_until("the cursors are saved", || server.sql("select count(*) from log.batches") == "0");
+        });
+        assert!(cost.statements < TENANTS, "{cost:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn operations_do_no_redundant_work() {
+    let server = counting_server();
     let ingest = options("log").connect(&server.address).unwrap();
     let append = |n| drop(ingest.submit_embeddings(A, &[record(format!("{n}"))]).unwrap());
 
@@ -130,7 +162,7 @@ fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
     // A process reports its statistics when it exits.
     let rows_read = || {
         let others = "select count(*) from pg_stat_activity where backend_type = 'client backend'";
-        testkit::wait_until("the connections are closed", || server.sql(others) == "1");
+        wait_until("the connections are closed", || server.sql(others) == "1");
         let sql = "select sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) from pg_stat_user_tables";
         server.sql(sql).parse::<u64>().unwrap()
     };

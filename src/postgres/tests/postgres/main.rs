@@ -28,4 +28,5 @@ mod schema;
 mod servers;
 mod service;
 mod support;
+mod tenants;
 mod upgrades;

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use stratalog::backend::{Advance, Save, Saved};
 use stratalog::ingest::{Ingest, LogRecord, Result};
 use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
@@ -116,6 +117,25 @@ fn cancelled_commit_is_not_acknowledged() {
     cluster.thaw_standby();
     assert_eq!(rx.recv_timeout(Duration::from_secs(20)).unwrap().unwrap(), seq_id(&ingest, collection(1), 2));
     assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(3));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn repeated_save_waits_for_standby() {
+    let cluster = Cluster::start();
+    let ingest = cluster.connect(&schema());
+    let id = collection(1);
+    let seq_id = ingest.submit_embedding(id, &record("a")).unwrap();
+    let advance = Some(Advance { cursor: "c".into(), seq_id, generation: 0 });
+    cluster.freeze_standby();
+    let (tx, rx) = mpsc::channel();
+    thread::spawn(move || {
+        tx.send(ingest.admin().save_many(&[Save { stream: id, advance, purge: true }], true))
+    });
+    cluster.cancel_commit("save_cursors");
+    assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated save");
+    cluster.thaw_standby();
+    assert!(matches!(rx.recv_timeout(TIMEOUT).unwrap().unwrap()[..], [Saved::Done(Ok(LogOffset(1)))]));
 }
 
 #[test]

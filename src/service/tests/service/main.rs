@@ -41,6 +41,7 @@ mod shutdown;
 mod soak;
 mod support;
 mod telemetry;
+mod tenants;
 #[cfg(feature = "tls")]
 mod tls;
 #[cfg(feature = "otlp")]

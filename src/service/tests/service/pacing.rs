@@ -25,7 +25,7 @@ fn with_busy_service(client: impl AsyncFnOnce(Channel)) {
         });
     }
     let calls = async { time::timeout(TIMEOUT, client(channel(service.address))).await };
-    Runtime::new().unwrap().block_on(calls).expect("the client was starved");
+    Runtime::new().unwrap().block_on(calls).unwrap();
 }
 
 #[test]

@@ -55,6 +55,9 @@ CREATE TYPE stratalog.status AS ENUM (
     'blocked_by_cursor',
     'cursor_not_found',
     'cursor_reset',
+    'log_wide_cursor',
+    'diverged',
+    'locked',
     'not_empty',
     'too_many_attributes'
 );
@@ -81,37 +84,12 @@ CREATE FUNCTION stratalog.advance_cursor(target uuid, caller_id uuid, request bi
 declare
     upto bigint := offset_at(target, seq);
     results outcome[] := load_results(caller_id, request);
-    state collections;
-    stored cursors;
 begin
     if results is not null then
         perform lock_collection(target);
         return results;
     end if;
-    -- The fast path does not lock the collection, so it never blocks appends.
-    update cursors set log_offset = upto
-    where collection = target and name = cursor_name and generation = expected and log_offset <= upto
-        and (select upto >= purged_offset from collections where id = target);
-    if found then
-        results := result('done', upto, expected);
-    else
-        state := lock_collection(target);
-        -- Lock the cursor too, since a concurrent request may move it on the fast path.
-        select * into stored from cursors where collection = target and name = cursor_name for no key update;
-        results := case
-            when coalesce(stored.generation, state.cursor_generation) <> expected then result('cursor_reset')
-            when stored.log_offset > upto then result('blocked_by_cursor', stored.log_offset)
-            when stored.log_offset is distinct from upto and upto < state.purged_offset
-                then result('purged', state.purged_offset)
-            else result('done', upto, expected)
-        end;
-        if results[1].status = 'done' then
-            insert into cursors values (target, cursor_name, upto, expected)
-            on conflict (collection, name) do update set log_offset = upto;
-            update collections set settled_cursor = '' where id = target and settled_cursor = cursor_name;
-        end if;
-    end if;
-    return store_results(caller_id, request, results);
+    return store_results(caller_id, request, move_cursor(target, cursor_name, expected, upto));
 end $$;
 
 
@@ -126,6 +104,17 @@ CREATE FUNCTION stratalog.after_batches(micros bigint) RETURNS bigint
 begin
     return (select coalesce(max(log_micros) + 1, micros) from batches where log_micros >= micros);
 end $$;
+
+
+--
+-- Name: all_collections(); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.all_collections() RETURNS uuid
+    LANGUAGE sql IMMUTABLE
+    AS $$
+    select 'a11c011e-c710-4a11-8a11-5f3b9d27e640'::uuid
+$$;
 
 
 --
@@ -480,6 +469,11 @@ begin
     select * into stored from cursors where collection = target and name = cursor_name for update;
     if coalesce(stored.generation, state.cursor_generation) <> expected then
         results := result('cursor_reset');
+    elsif found and state.deleted_offset < state.next_offset - 1
+        and exists (select from cursors where collection = all_collections() and name = cursor_name)
+    then
+        -- The consumer of all collections would start again at the purge point.
+        results := result('log_wide_cursor');
     else
         results := case when found then result('done', stored.log_offset, state.cursor_generation + 2)
             else result('cursor_not_found', number => state.cursor_generation + 2) end;
@@ -582,6 +576,54 @@ $$;
 
 
 --
+-- Name: find_pages(uuid[], bigint[], bigint[], bigint[], bigint[], bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.find_pages(targets uuid[], offsets bigint[], seqs bigint[], max_records bigint[], max_bytes bigint[], records_left bigint, bytes_left bigint) RETURNS TABLE(request integer, state stratalog.collections, purged_seq bigint, valid_seq bigint, start_offset bigint, start_seq bigint, first_row bigint, last_row bigint)
+    LANGUAGE plpgsql STABLE ROWS 10
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    AS $$
+declare
+    stop_offset bigint;
+    page_records bigint;
+    page_bytes bigint;
+begin
+    for i in 1 .. cardinality(targets) loop
+        request := i;
+        select * into state from collections where id = targets[i];
+        purged_seq := case when state.purged_offset > 0 then seq_at(state.id, state.purged_offset) else 0 end;
+        valid_seq := case when seqs[i] > 0 then previous_seq_at(targets[i], seqs[i]) else 0 end;
+        start_offset := coalesce(offsets[i], case when valid_seq > 0 then known_offset_at(state.id, valid_seq) + 1 end, 1);
+        start_seq := null;
+        first_row := null;
+        last_row := null;
+        if max_records[i] > 0 and valid_seq = seqs[i]
+            and start_offset > state.purged_offset and start_offset < state.next_offset
+        then
+            start_seq := seq_at(state.id, start_offset);
+            first_row := row_at(state.id, start_offset);
+            stop_offset := least(
+                start_offset + least(max_records[i], records_left, state.next_offset - start_offset),
+                (select min(base_offset) + 1 from spans where collection = state.id and base_offset >= start_offset));
+            select max(first_offset), least(max(first_offset + record_count), stop_offset) - start_offset, max(total_bytes)
+            into last_row, page_records, page_bytes
+            from (
+                select first_offset, record_count, octet_length(records) as size,
+                    sum(octet_length(records)) over (order by first_offset) as total_bytes
+                from batches where collection = state.id and first_offset >= first_row and first_offset < stop_offset
+                order by first_offset limit 1000
+            ) candidates where total_bytes - size < least(max_bytes[i], bytes_left);
+            records_left := records_left - greatest(page_records, 0);
+            bytes_left := bytes_left - coalesce(page_bytes, 0);
+        end if;
+        return next;
+        exit when records_left <= 0 or bytes_left <= 0;
+    end loop;
+end $$;
+
+
+--
 -- Name: fork_collection(uuid, uuid, uuid, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -652,6 +694,20 @@ $$;
 
 
 --
+-- Name: known_offset_at(uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.known_offset_at(target uuid, seq bigint) RETURNS bigint
+    LANGUAGE plpgsql STABLE
+    AS $$
+begin
+    return coalesce((
+        select base_offset + (seq - base_seq) from spans
+        where collection = target and base_seq <= seq order by base_seq desc limit 1), 0);
+end $$;
+
+
+--
 -- Name: load_results(uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -690,6 +746,57 @@ end $$;
 
 
 --
+-- Name: missing_cursors(uuid); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.missing_cursors(target uuid) RETURNS TABLE(cursor_name bytea)
+    LANGUAGE sql STABLE
+    AS $$
+    select log_wide.name from cursors log_wide
+    where log_wide.collection = all_collections()
+        and not exists (select from cursors own where own.collection = target and own.name = log_wide.name)
+$$;
+
+
+--
+-- Name: move_cursor(uuid, bytea, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.move_cursor(target uuid, cursor_name bytea, expected bigint, upto bigint) RETURNS stratalog.outcome[]
+    LANGUAGE plpgsql
+    AS $$
+declare
+    results outcome[];
+    state collections;
+    stored cursors;
+begin
+    -- The fast path does not lock the collection, so it never blocks appends.
+    update cursors set log_offset = upto
+    where collection = target and name = cursor_name and generation = expected and log_offset <= upto
+        and (select upto >= purged_offset from collections where id = target);
+    if found then
+        return result('done', upto, expected);
+    end if;
+    state := lock_collection(target);
+    -- Lock the cursor too, since a concurrent request may move it on the fast path.
+    select * into stored from cursors where collection = target and name = cursor_name for no key update;
+    results := case
+        when coalesce(stored.generation, state.cursor_generation) <> expected then result('cursor_reset')
+        when stored.log_offset > upto then result('blocked_by_cursor', stored.log_offset)
+        when stored.log_offset is distinct from upto and upto < state.purged_offset
+            then purged_result(state)
+        else result('done', upto, expected)
+    end;
+    if results[1].status = 'done' then
+        insert into cursors values (target, cursor_name, upto, expected)
+        on conflict (collection, name) do update set log_offset = upto;
+        update collections set settled_cursor = '' where id = target and settled_cursor = cursor_name;
+    end if;
+    return results;
+end $$;
+
+
+--
 -- Name: name_collection(uuid, bytea); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -712,9 +819,7 @@ declare
     previous bigint := previous_seq_at(target, seq);
 begin
     if previous = seq then
-        return coalesce((
-            select base_offset + (seq - base_seq) from spans
-            where collection = target and base_seq <= seq order by base_seq desc limit 1), 0);
+        return known_offset_at(target, seq);
     end if;
     raise 'the SeqId is not in the history' using errcode = 'SL003', detail = seq || ' ' || previous;
 end $$;
@@ -784,9 +889,12 @@ CREATE FUNCTION stratalog.purge_collection(target uuid, seq bigint, OUT results 
 declare
     state collections := lock_collection(target);
     upto bigint := offset_at(target, seq);
-    slowest cursors;
+    slowest record;
 begin
-    select * into slowest from cursors where collection = target order by log_offset, name limit 1;
+    select * into slowest from (
+        select name, log_offset from cursors where collection = target
+        union all select cursor_name, state.purged_offset from missing_cursors(target)
+    ) holding order by log_offset, name limit 1;
     upto := coalesce(upto, slowest.log_offset, state.purged_offset);
     if slowest.log_offset < upto then
         results := result('blocked_by_cursor', slowest.log_offset);
@@ -819,6 +927,7 @@ begin
             (select min(log_offset) from cursors
                 where collection = id and (only_cursor is null or cursors.name = only_cursor))) as upto
         from unnest(targets, offsets) expired (id, requested) join collections using (id)
+        where only_cursor is not null or not exists (select from missing_cursors(id))
     ), purged as (
         update collections set purged_offset = upto, has_records = upto < next_offset - 1
         from points where collections.id = points.id and upto > previous
@@ -827,6 +936,18 @@ begin
     select result('done', number => coalesce(sum(records), 0)::bigint) into results from purged;
     return store_results(caller_id, request, results);
 end $$;
+
+
+--
+-- Name: purged_result(stratalog.collections); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.purged_result(state stratalog.collections) RETURNS stratalog.outcome[]
+    LANGUAGE sql
+    AS $$
+    select result('purged', state.purged_offset, count(*))
+    from cursors where collection = state.id and log_offset < state.purged_offset
+$$;
 
 
 --
@@ -903,7 +1024,7 @@ begin
         when coalesce(stored.generation, state.cursor_generation) <> expected then result('cursor_reset')
         when stored.log_offset is null then result('cursor_not_found')
         when upto > stored.log_offset then result('blocked_by_cursor', stored.log_offset)
-        when upto < stored.log_offset and upto < state.purged_offset then result('purged', state.purged_offset)
+        when upto < stored.log_offset and upto < state.purged_offset then purged_result(state)
         else result('done', upto, state.cursor_generation + 1)
     end;
     if results[1].status = 'done' then
@@ -916,6 +1037,20 @@ end $$;
 
 
 --
+-- Name: row_at(uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.row_at(target uuid, log_offset bigint) RETURNS bigint
+    LANGUAGE plpgsql STABLE
+    AS $$
+begin
+    return (
+        select first_offset from batches
+        where collection = target and first_offset <= log_offset order by first_offset desc limit 1);
+end $$;
+
+
+--
 -- Name: row_origin(xid); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -924,6 +1059,79 @@ CREATE FUNCTION stratalog.row_origin(writer xid) RETURNS text
     AS $$
     select split_part(reverse(pg_relation_filepath('pg_class')), '/', 2) || ' ' || writer::text
 $$;
+
+
+--
+-- Name: save_cursor(uuid, bytea, bigint, bigint, boolean, boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.save_cursor(target uuid, cursor_name bytea, expected bigint, seq bigint, purge boolean, may_wait boolean) RETURNS stratalog.outcome[]
+    LANGUAGE plpgsql
+    AS $$
+declare
+    previous bigint := previous_seq_at(target, seq);
+    upto bigint;
+    purged bigint;
+    results outcome[];
+begin
+    if previous < seq then
+        -- This makes the commit wait for a standby. A deposed primary does not know its successor's SeqIds.
+        perform pg_logical_emit_message(true, 'stratalog', '');
+        return result('diverged', number => previous);
+    end if;
+    upto := known_offset_at(target, seq);
+    if may_wait then
+        perform lock_collection(target);
+    elsif not try_lock_for_save(target, cursor_name, expected, upto, purge) then
+        return result('locked');
+    end if;
+    if cursor_name is not null then
+        results := move_cursor(target, cursor_name, expected, upto);
+        if results[1].status <> 'done' then
+            return results;
+        end if;
+    end if;
+    select purged_offset into purged from collections where id = target;
+    if not purge then
+        return result('done', purged);
+    end if;
+    upto := (purge_collection(target, null)).results[1].log_offset;
+    -- A few records are not worth another transaction, but producers must not wait for the deletion of many.
+    if upto - purged not between 1 and 32 then
+        return result('done', upto, upto - purged);
+    end if;
+    with deleted as (
+        delete from batches where collection = target and first_offset = any(array(
+            select first_offset from batches
+            where collection = target and first_offset between row_at(target, purged + 1) and upto
+                and first_offset + record_count - 1 <= upto
+            for update skip locked))
+        returning octet_length(records) as size
+    )
+    update collections set stored_bytes = stored_bytes - (select coalesce(sum(size), 0) from deleted) where id = target;
+    return result('done', upto);
+end $$;
+
+
+--
+-- Name: save_cursors(uuid[], bytea[], bigint[], bigint[], boolean[], boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.save_cursors(targets uuid[], cursor_names bytea[], generations bigint[], seqs bigint[], purges boolean[], may_wait boolean, OUT statuses text[], OUT log_offsets bigint[], OUT numbers bigint[], OUT seq_ids bigint[]) RETURNS record
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    AS $$
+declare
+    item outcome;
+begin
+    for i in 1 .. cardinality(targets) loop
+        item := (save_cursor(targets[i], cursor_names[i], generations[i], seqs[i], purges[i], may_wait))[1];
+        statuses := statuses || item.status::text;
+        log_offsets := log_offsets || item.log_offset;
+        numbers := numbers || item.number;
+        seq_ids := seq_ids || seq_at(targets[i], item.log_offset);
+    end loop;
+end $$;
 
 
 --
@@ -1108,6 +1316,36 @@ begin
     set log_micros = micros, unix_micros = current_unix_micros(), host = client_host, uptime_micros = client_uptime
     where singleton;
     return micros;
+end $$;
+
+
+--
+-- Name: try_lock_for_save(uuid, bytea, bigint, bigint, boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.try_lock_for_save(target uuid, cursor_name bytea, expected bigint, upto bigint, purge boolean) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+begin
+    if not purge then
+        -- This is the condition of the fast path in `move_cursor`.
+        perform from cursors
+        where collection = target and name = cursor_name and generation = expected and log_offset <= upto
+            and (select upto >= purged_offset from collections where id = target)
+        for no key update skip locked;
+        if found then
+            return true;
+        end if;
+    end if;
+    perform from collections where id = target for no key update skip locked;
+    if not found then
+        return false;
+    end if;
+    perform from cursors where collection = target and name = cursor_name for no key update skip locked;
+    if found then
+        return true;
+    end if;
+    return not exists (select from cursors where collection = target and name = cursor_name);
 end $$;
 
 

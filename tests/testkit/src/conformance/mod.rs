@@ -44,6 +44,7 @@ mod cursors;
 mod deletions;
 mod delivery;
 mod lifecycle;
+mod lists;
 mod offsets;
 mod positions;
 mod purges;
@@ -323,6 +324,12 @@ cases! { $
         wait_for_a_batch_of_a_turn_includes_its_save
         rollback_in_a_turn_is_replayed
         callback_can_save_each_batch_of_a_turn
+    }
+    lists {
+        each_read_of_a_list_has_its_own_result
+        list_of_reads_ends_at_its_limits
+        each_save_of_a_list_has_its_own_result
+        list_of_saves_purges_to_its_slowest_cursor
     }
     purges {
         purge_log_without_cursors_drops_nothing

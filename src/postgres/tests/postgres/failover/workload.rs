@@ -1,15 +1,15 @@
 //! Writers and subscribers that run throughout a failure, and the checks on their history.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{self, Receiver};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stratalog::ingest::Ingest;
-use stratalog::{LogOffset, ProducerId};
+use stratalog::ingest::{Ingest, Subscriptions};
+use stratalog::{LogOffset, ProducerId, Start};
 use testkit::idempotent;
 
 use super::cluster::Cluster;
@@ -34,12 +34,14 @@ pub(super) struct Workload {
     writers: Vec<JoinHandle<Vec<Ack>>>,
     /// Each subscriber's collection number and delivered records.
     subscribers: Vec<(u64, Receiver<(u64, String)>)>,
+    /// Keeps saving its cursors, so that each fault interrupts a save.
+    _consumer: Subscriptions,
     /// The time of the latest acknowledgement, and the longest gap between two acknowledgements.
     acks: Arc<Mutex<(Instant, Duration)>>,
 }
 
 impl Workload {
-    /// Starts eight writers and four subscribers, split across two handles.
+    /// Starts eight writers, four subscribers and a consumer of all collections, split across two handles.
     pub(super) fn start(cluster: &Cluster) -> Workload {
         let ingests: Vec<_> = (0..2).map(|_| cluster.connect("log", Duration::from_secs(30))).collect();
         let flags = Arc::new(Flags::default());
@@ -48,7 +50,17 @@ impl Workload {
             let id = n as u64 % COLLECTIONS;
             (id, subscribe(&ingests[n / 2], collection(id.into())))
         };
-        let subscribers = (0..4).map(start_subscriber).collect();
+        let mut subscribers: Vec<_> = (0..4).map(start_subscriber).collect();
+        let mut senders = HashMap::new();
+        for n in 0..COLLECTIONS {
+            let (tx, rx) = mpsc::channel();
+            senders.insert(collection(n.into()), tx);
+            subscribers.push((n, rx));
+        }
+        let consumer = ingests[0].subscribe_all(Start::cursor("c"), move |name, entries| {
+            let mut records = entries.iter().map(|entry| (entry.log_offset.0, entry.record.id().to_owned()));
+            Ok(records.try_for_each(|record| senders[&name.id()].send(record))?)
+        });
         let writers = (0..WRITERS).map(|writer| {
             let ingest = ingests[writer as usize % 2].clone();
             let flags = Arc::clone(&flags);
@@ -56,7 +68,7 @@ impl Workload {
             thread::spawn(move || write(&ingest, writer, &flags, &acks))
         });
         let writers = writers.collect();
-        Workload { ingests, flags, writers, subscribers, acks }
+        Workload { ingests, flags, writers, subscribers, _consumer: consumer.unwrap(), acks }
     }
 
     /// Returns the longest gap between acknowledgements since the previous call.

@@ -1,0 +1,143 @@
+//! The requests that serve many collections at once, and the consumers that rely on them.
+
+use std::sync::{Arc, mpsc};
+
+use parking_lot::Mutex;
+use stratalog::ingest::{Ingest, OperationRecord};
+use stratalog::{ErrorKind, Incident, Start, StreamId, SubscribeOptions};
+use stratalog_service::v1::{self, saved::Outcome};
+use testkit::wrapped::Gate;
+use testkit::{TIMEOUT, wait_until};
+use tokio::runtime::Runtime;
+use tonic::{Code, Request};
+
+use crate::proxy;
+use crate::support::*;
+
+const TENANTS: usize = 1_000;
+
+fn append_to_tenants(ingest: &Ingest, count: usize) {
+    let records = [OperationRecord::delete("a")];
+    let pending = Vec::from_iter(
+        (0..count).map(|n| ingest.collection(format!("tenant-{n}")).submit(&records).unwrap()),
+    );
+    pending.into_iter().for_each(|append| _ = append.wait().unwrap());
+}
+
+fn requests(service: &TestServer) -> usize {
+    let metrics = http_get(service.status_address.unwrap(), "/metrics");
+    let counters = metrics.lines().filter(|line| line.starts_with("stratalog_requests_total{"));
+    counters.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
+}
+
+#[test]
+fn start_and_restart_take_fewer_requests_than_tenants() {
+    let runtime = Runtime::new().unwrap();
+    let log = TestLog::new();
+    let upstream = proxy::Upstream::default();
+    let address = runtime.block_on(proxy::switchable(Arc::clone(&upstream)));
+    let start_service = || {
+        let service = runtime.block_on(TestServer::with_log(&log, enable_status));
+        append_to_tenants(&service.ingest, TENANTS);
+        *upstream.lock() = Some(service.address);
+        service
+    };
+    let service = start_service();
+    let consumer = connect(address);
+    let (tx, rx) = mpsc::channel();
+    let options = SubscribeOptions::from(Start::cursor("c")).purge(true);
+    let _all =
+        consumer.subscribe_all(options, move |_, entries| Ok(tx.send(entries[0].log_offset.0)?)).unwrap();
+    let check = |service: TestServer, offset| {
+        (0..TENANTS).for_each(|_| assert_eq!(rx.recv_timeout(TIMEOUT), Ok(offset)));
+        wait_until("the cursors are saved", || service.ingest.backlogs("c", 1).unwrap().is_empty());
+        assert_eq!(consumer.status().unwrap().subscriptions.len(), TENANTS + 1);
+        let requests = requests(&service);
+        println!("{requests} requests");
+        assert!(requests < TENANTS);
+        *upstream.lock() = None;
+        runtime.block_on(service.shutdown());
+    };
+    check(service, 1);
+    check(start_service(), 2);
+}
+
+#[test]
+fn limit_on_watches_is_reported_and_spares_the_other_collections() {
+    let runtime = Runtime::new().unwrap();
+    let service = runtime.block_on(TestServer::with_log(&TestLog::directory_only(), |config| {
+        config.limits.max_memory_bytes = 16 << 20;
+        config.limits.max_message_bytes = 1 << 20;
+    }));
+    let consumer = connect(service.address);
+    let all = consumer.subscribe_all(Start::cursor("c"), |_, _| Ok(())).unwrap();
+    let (tx, rx) = mpsc::channel();
+    let _early = consumer.subscribe("early", Start::Oldest, move |_| Ok(tx.send(())?)).unwrap();
+    // This memory has room for about 4,000 watches.
+    append_to_tenants(&service.ingest, 4_200);
+    wait_until("the limit is reported", || {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        let mut errors = all.status().unwrap().into_iter().filter_map(|progress| progress.last_error);
+        errors.any(|error| error.contains("limits.max_memory_bytes"))
+    });
+    let error = consumer.subscribe("late", Start::Oldest, |_| Ok(())).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Retry, "{error}");
+    service.ingest.submit_embedding("early", &OperationRecord::delete("a")).unwrap();
+    rx.recv_timeout(TIMEOUT).unwrap();
+}
+
+#[test]
+fn consumer_that_is_overtaken_logs_a_warning() {
+    static INCIDENTS: Mutex<Vec<Incident>> = Mutex::new(Vec::new());
+    let runtime = Runtime::new().unwrap();
+    let service = runtime.block_on(TestServer::start());
+    let append = || service.ingest.submit_embedding("a", &OperationRecord::delete("a")).unwrap();
+    let sink = Gate::default();
+    sink.close();
+    let options = SubscribeOptions::from(Start::cursor("c"))
+        .on_report(|incident, _, _, _| INCIDENTS.lock().push(incident));
+    let slow = connect(service.address).subscribe_all(options, {
+        let sink = sink.clone();
+        move |_, _| {
+            sink.pass();
+            Ok(())
+        }
+    });
+    append();
+    sink.wait_until_blocked();
+    let last = append();
+    service.ingest.collection("a").cursor("c").advance(last).unwrap();
+    sink.open();
+    assert!(slow.unwrap().wait_for("a", last, TIMEOUT).unwrap());
+    assert!(INCIDENTS.lock().contains(&Incident::Overlap));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_save_needs_its_own_rights() {
+    let tokens = temp_file("write w\n");
+    let service = TestServer::with_config(|config| config.token_file = Some(tokens.path().to_owned())).await;
+    let id = StreamId::from_u128(1);
+    let seq_id = service.ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap().0;
+    let generation = Some(service.ingest.admin().cursor_state(id, "c").unwrap().generation);
+    let save = |cursor: &str, purge| {
+        let advance = Some(v1::Advance { cursor: cursor.into(), seq_id, generation });
+        v1::Save { collection: id.to_string(), advance, purge }
+    };
+    let call = async |saves, may_wait| {
+        let mut request = Request::new(v1::SaveCursorsRequest { saves, may_wait });
+        request.metadata_mut().insert("authorization", "Bearer w".parse().unwrap());
+        service.ingest_client().await.save_cursors(request).await
+    };
+    assert_rejected(call(vec![save("c", false); 129], false).await, Code::InvalidArgument, "128");
+    assert_rejected(call(vec![save("c", false); 2], true).await, Code::InvalidArgument, "may_wait");
+
+    let response = call(vec![save("compaction", false), save("c", true), save("d", false)], false).await;
+    let outcomes =
+        Vec::from_iter(response.unwrap().into_inner().results.into_iter().flat_map(|saved| saved.outcome));
+    assert!(
+        matches!(outcomes[..], [Outcome::Refusal(_), Outcome::PurgeFailure(_), Outcome::PurgedLogOffset(0)]),
+        "{outcomes:?}"
+    );
+    assert_eq!(service.ingest.collection(id).cursors().unwrap().len(), 2);
+    service.shutdown().await;
+}
