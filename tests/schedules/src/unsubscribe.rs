@@ -1,7 +1,7 @@
 //! No callback may run after `unsubscribe` or `close` returns.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use shuttle::thread;
 use stratalog::ingest::IngestOptions;
@@ -154,6 +154,27 @@ fn callbacks_unsubscribing_each_other_do_not_deadlock() {
         for count in counts {
             assert!(count.load(Ordering::SeqCst) <= 1, "called again after it unsubscribed itself");
         }
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn unsubscribe_saves_exactly_what_was_consumed() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let stream = log.stream(stream(1));
+        spawn_producer(&log, 0, 3).join().unwrap();
+        let consumed = Arc::new(AtomicU64::new(0));
+        let last = Arc::clone(&consumed);
+        let options = SubscribeOptions::new().start(Start::cursor("c")).max_batch_records(1).purge(true);
+        let subscription = stream.subscribe(options, move |records| {
+            last.store(records[0].seq_id.0, Ordering::SeqCst);
+            Ok(())
+        });
+        spawn_producer(&log, 1, 1).join().unwrap();
+        drop(subscription.unwrap());
+        let saved = stream.cursor("c").get().unwrap().unwrap();
+        assert_eq!(saved.seq_id, SeqId(consumed.load(Ordering::SeqCst)));
         log.close().unwrap();
     });
 }
