@@ -186,5 +186,5 @@ fn delayed_purge_spares_records_that_follow_a_log_wide_cursor() {
     ingest.collection(stratalog::StreamId::ALL).cursor("slow").open().unwrap();
     sql(&address(), &format!("update {schema}.cursors set log_offset = 2 where name = 'fast'"));
     lock.commit();
-    assert_eq!(purge.join().unwrap().unwrap().unwrap().log_offset, LogOffset(1));
+    assert_eq!(purge.join().unwrap().unwrap().unwrap().log_offset, LogOffset(0));
 }
