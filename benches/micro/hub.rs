@@ -23,7 +23,7 @@ pub(crate) fn benches(c: &mut Criterion) {
 
 /// Returns options with which a buffered log measures the hub rather than the disk.
 fn unsynced() -> SubscribeOptions {
-    SubscribeOptions::new().allow_unsynced(true)
+    SubscribeOptions::new().start(Start::Now).allow_unsynced(true)
 }
 
 fn unsubscribe_all(log: &Log) {

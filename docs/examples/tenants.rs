@@ -116,11 +116,11 @@ impl Service {
         let indexer = Arc::clone(&self.indexer);
         let wait = move || {
             if collection.cursor(CURSOR).backlog()? <= limit {
-                return Ok(true);
+                return Ok(());
             }
             indexer.wait_for(collection.id(), collection.stats()?.newest_seq_id, MAX_WAIT)
         };
-        if spawn_blocking(wait).await?? { Ok(()) } else { Err("too many requests".into()) }
+        Ok(spawn_blocking(wait).await??)
     }
 
     async fn print_status(&self) -> Result<()> {

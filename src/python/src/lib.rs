@@ -46,6 +46,8 @@ mod native {
     #[pymodule_export]
     use super::memory::Memory;
     #[pymodule_export]
+    use super::options::NamedStart;
+    #[pymodule_export]
     use super::pending::Pending;
     #[pymodule_export]
     use super::process::refresh_pid;

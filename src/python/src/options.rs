@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyDict, PyEllipsis};
+use pyo3::types::{PyBool, PyDict};
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{self};
 use stratalog::{
@@ -134,20 +134,29 @@ pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>
     }
 }
 
-/// Parses a start position: an exclusive SeqId, a cursor name, `None` for new records only, or `...` for the
-/// oldest remaining record.
+/// A start position that is neither a SeqId nor a cursor.
+#[pyclass(name = "Start", module = "stratalog", frozen, eq, hash)]
+#[derive(PartialEq, Hash)]
+pub(crate) enum NamedStart {
+    /// Skips the existing records.
+    #[pyo3(name = "NOW")]
+    Now,
+}
+
+/// Parses a start position: an exclusive SeqId, a cursor name, `Start.NOW`, or `None` for the oldest remaining record.
 pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     if value.is_none() {
-        return Ok(Start::Now);
-    }
-    if value.is_instance_of::<PyEllipsis>() {
         return Ok(Start::Oldest);
+    }
+    if value.is_instance_of::<NamedStart>() {
+        return Ok(Start::Now);
     }
     if let Ok(seq_id) = value.extract() {
         return Ok(Start::After(SeqId(seq_id)));
     }
-    let name: String =
-        value.extract().map_err(|_| expected("a non-negative SeqId, a cursor name or None", value))?;
+    let name: String = value
+        .extract()
+        .map_err(|_| expected("a non-negative SeqId, a cursor name, Start.NOW or None", value))?;
     Ok(Start::cursor(name))
 }
 

@@ -246,7 +246,7 @@ impl Store {
         stream: Stream,
         seq_id: u64,
         seconds: f64,
-    ) -> PyResult<bool> {
+    ) -> PyResult<()> {
         let timeout = options::duration("timeout", seconds)?;
         self.handle()?
             .run(py, move |handle| handle.find_subscriptions(&id)?.wait_for(stream.0, SeqId(seq_id), timeout))
@@ -278,8 +278,8 @@ impl Store {
             .run_delivering(py, stream.0.id(), move |handle| handle.ingest.admin().deliver(stream.0.id()))
     }
 
-    /// Returns whether the subscription consumed its records through `seq_id` within `seconds`.
-    fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: f64) -> PyResult<bool> {
+    /// Waits up to `seconds` until the subscription has consumed its records through `seq_id`.
+    fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: f64) -> PyResult<()> {
         let id = SubscriptionId::from(id);
         let timeout = options::duration("timeout", seconds)?;
         self.run(py, move |ingest| ingest.wait_for(&id, SeqId(seq_id), Some(timeout)))

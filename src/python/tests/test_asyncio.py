@@ -226,7 +226,7 @@ def test_follow_continues_after_timeouts(ingest: Ingest) -> None:
 
 def test_follow_from_now_sees_the_next_submit(ingest: Ingest) -> None:
     async def run() -> list[str]:
-        first = anext(ingest.collection("notes").follow(None))
+        first = anext(ingest.collection("notes").follow(stratalog.Start.NOW))
         return (await asyncio.gather(first, ingest.collection("notes").append_async([{"id": "new"}])))[0].ids
 
     ingest.collection("notes").append([{"id": "old"}])

@@ -12,7 +12,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, connect, errors
+from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, Start, connect, errors
 
 from .conftest import TIMEOUT, service, wait_until
 
@@ -35,7 +35,7 @@ def test_subscribe_all_delivers_every_collection(ingest: Ingest) -> None:
         wait_until(lambda: len(seen) == 3)
         ingest.collection("future").delete()
         [last] = ingest.collection("future").append(ids("d"))
-        assert indexer.wait_for("future", last, TIMEOUT)
+        indexer.wait_for("future", last, TIMEOUT)
         wait_until(lambda: indexer.status == [])
         assert not ingest.collection("future").stats().log_offsets
     assert seen == {"present": ["a"], "future": ["b", "d"], unnamed: ["c"]}
@@ -67,7 +67,7 @@ def test_status_and_log_name_each_failing_collection(
             name: ingest.collection(name).append(ids("a"))[0]
             for name in ("down", "also down", "rejected", "up")
         }
-        assert indexer.wait_for("up", last["up"], TIMEOUT)
+        indexer.wait_for("up", last["up"], TIMEOUT)
         with pytest.raises(errors.SubscriptionFailingError, match='"down".*no index'):
             indexer.wait_for("down", last["down"])
         expected = {"down": "retrying", "also down": "retrying", "rejected": "stopped"}
@@ -104,7 +104,7 @@ def test_status_and_log_say_that_the_token_may_not_purge(
     monkeypatch.setenv("STRATALOG_TOKEN_FILE", str(tmp_path / "tokens"))
     with service(tmp_path / "log") as address, Ingest.connect(address, token="indexer") as ingest:
         with ingest.subscribe_all(lambda *_: None, "c", purge=True) as indexer:
-            assert indexer.wait_for("notes", ingest.collection("notes").append(ids("a"))[0], TIMEOUT)
+            indexer.wait_for("notes", ingest.collection("notes").append(ids("a"))[0], TIMEOUT)
             [progress] = indexer.status
     assert progress.state == "retrying" and "failed to purge" in str(progress.last_error)
     assert caplog.text.count('collection "notes" has failed: failed to purge') == 1
@@ -121,9 +121,10 @@ def test_unsubscribe_all_waits_for_running_callback(ingest: Ingest) -> None:
     indexer = ingest.subscribe_all(lambda *_: (entered.set(), release.wait()), "c")
     ingest.collection("notes").append(ids("a"))
     assert entered.wait(TIMEOUT)
-    assert not indexer.unsubscribe(0.05)
+    with pytest.raises(errors.TimedOutError):
+        indexer.unsubscribe(0.05)
     release.set()
-    assert indexer.unsubscribe()
+    indexer.unsubscribe()
     assert ingest.collection("notes").cursor("c").backlog() == 0
 
 
@@ -154,7 +155,7 @@ def test_record_goes_to_dead_letter_hook_after_max_attempts(ingest: Ingest) -> N
 
     *_, last = ingest.collection("notes").append(ids("a", "bad", "b"))
     with ingest.subscribe_all(index, "c", max_attempts=3, dead_letter=divert, **FAST) as indexer:
-        assert indexer.wait_for("notes", last, TIMEOUT)
+        indexer.wait_for("notes", last, TIMEOUT)
     assert (indexed, diverted) == (["a", "b"], [("notes", "bad", "OSError: cannot index")])
 
 
@@ -182,10 +183,39 @@ def test_default_start_is_the_oldest_remaining_record(ingest: Ingest) -> None:
     notes.purge(first)
     seen: list[str] = []
     with notes.subscribe(lambda records: seen.extend(records.ids)) as subscription:
-        assert subscription.wait_for(last, TIMEOUT)
+        subscription.wait_for(last, TIMEOUT)
     assert seen == follow(notes, end=last) == ["b"]
     with pytest.raises(errors.PurgedError):
         notes.subscribe(len, 0)
+
+
+@pytest.mark.parametrize(("start", "expected"), [(None, ["a", "b"]), (Start.NOW, ["b"])])
+def test_backlog_is_skipped_only_by_name(ingest: Ingest, start: Start | None, expected: list[str]) -> None:
+    notes = ingest.collection("notes")
+    notes.append(ids("a"))
+    seen: list[str] = []
+    with notes.subscribe(lambda records: seen.extend(records.ids), start) as subscription:
+        (last,) = notes.append(ids("b"))
+        subscription.wait_for(last, TIMEOUT)
+    assert seen == expected
+    assert follow(notes, None, last) == ["a", "b"]
+
+
+def test_timeout_of_a_wait_raises(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    (last,) = notes.append(ids("a"))
+    release = threading.Event()
+
+    def block(*_: object) -> None:
+        release.wait(TIMEOUT)
+
+    with notes.subscribe(block) as one, ingest.subscribe_all(block, "c") as every:
+        with pytest.raises(errors.TimedOutError):
+            one.wait_for(last, 0.15)
+        with pytest.raises(errors.TimedOutError):
+            every.wait_for("notes", last, 0)
+        release.set()
+        every.wait_for("notes", last)
 
 
 @pytest.mark.parametrize(("advance", "counts"), [(None, [10, 10, 10]), (False, [10, 20, 30])])
@@ -251,9 +281,9 @@ def test_late_advance_does_not_end_a_replay(ingest: Ingest) -> None:
     notes = ingest.collection("notes")
     with ingest.subscribe_all(lambda name, records: None, "c", advance_cursor=False) as indexer:
         [saving] = notes.append(ids("a"))
-        assert indexer.wait_for("notes", saving, TIMEOUT)
+        indexer.wait_for("notes", saving, TIMEOUT)
         notes.cursor("c").rollback(0)
-        assert indexer.wait_for("notes", notes.append(ids("b"))[0], TIMEOUT)
+        indexer.wait_for("notes", notes.append(ids("b"))[0], TIMEOUT)
         with pytest.raises(errors.CursorResetError):
             notes.cursor("c").advance(saving)
     assert notes.cursor("c").backlog() == 2
@@ -270,7 +300,7 @@ def test_consumers_log_an_outage_and_stop(tmp_path: Path, caplog: pytest.LogCapt
         ingest = connect(address, deadline=None)
         [last] = ingest.collection("notes").append(ids("a"))
         idle = ingest.subscribe_all(lambda name, records: None, "idle", id="idle")
-        assert idle.wait_for("notes", last, TIMEOUT)
+        idle.wait_for("notes", last, TIMEOUT)
         busy = ingest.collection("notes").subscribe(consume, "busy")
         assert entered.wait(TIMEOUT)
     with ingest, idle, busy:

@@ -147,7 +147,7 @@ def test_subscription_outlasts_an_outage(ingest: Ingest) -> None:
             with pytest.raises(errors.SubscriptionFailingError, match="index unavailable"):
                 subscription.wait_for(last, timeout)
         is_down = False
-        assert subscription.wait_for(last, 60)
+        subscription.wait_for(last, 60)
         assert notes.purge_consumed() == last
     assert seen == ["a", "b"]
 

@@ -55,7 +55,7 @@ BUSY_DAEMONS = """if True:
     sys.modules["slow"] = SlowFinalization()
     ingest = stratalog.connect(sys.argv[1]) if sys.argv[1:] else stratalog.Ingest.ephemeral()
     log, started = stratalog.Log.ephemeral(), threading.Semaphore(0)
-    ingest.collection("inline").subscribe(lambda _: time.sleep(0.01), None, inline=True)
+    ingest.collection("inline").subscribe(lambda _: time.sleep(0.01), stratalog.Start.NOW, inline=True)
     for call in (
         lambda: ingest.collection("notes").append(slow_records()),
         lambda: ingest.collection("inline").append([{"id": "a"}]),

@@ -243,7 +243,7 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
                 .retention_past_cursors(config.retention.past_cursors.into());
             let location = format!("directory {}", config.directory.display());
             let is_missing = holds_no_log(&config.directory);
-            let open = || Ok(IngestOptions::new().log(options).open(&config.directory)?);
+            let open = || IngestOptions::new().log(options).open(&config.directory);
             let ingest = if is_missing {
                 create(config, &format!("no log found in {location}"), open)?
             } else {

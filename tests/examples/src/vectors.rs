@@ -109,12 +109,15 @@ fn advance(model: &mut BTreeMap<String, Vec<f32>>, mut rng: Rng) -> OperationRec
 
 /// Waits for the index, but not for its retries.
 fn catch_up(index: &VectorIndex, collection: &Collection) -> Result {
-    while !index.subscription.wait_for(collection.stats()?.newest_seq_id, Some(Duration::from_millis(2)))? {
+    loop {
+        match index.subscription.wait_for(collection.stats()?.newest_seq_id, Duration::from_millis(2)) {
+            Err(stratalog::Error::TimedOut { .. }) => {}
+            result => return Ok(result?),
+        }
         if let Some(error) = index.subscription.status().last_error {
             return Err(error.into());
         }
     }
-    Ok(())
 }
 
 /// Checks that an exact search ranks every vector of the model, and nothing else, by its cosine to the query.

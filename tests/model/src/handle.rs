@@ -62,7 +62,7 @@ impl Handle {
         match layer {
             Layer::Log => options.open_storage(storage).map(Handle::Log),
             Layer::Ingest => {
-                IngestOptions::new().log(options.clone()).open_storage(storage).map(Handle::Ingest)
+                Ok(Handle::Ingest(IngestOptions::new().log(options.clone()).open_storage(storage)?))
             }
             Layer::Hub => {
                 let log = options.open_storage(storage)?;

@@ -48,7 +48,7 @@ fn consumer_of_all_gets_a_recreated_collection_by_name() {
         });
         let all = all.unwrap();
         ingest.delete_log("a").unwrap();
-        assert!(all.wait_for("a", append(&ingest), None).unwrap());
+        all.wait_for("a", append(&ingest), None).unwrap();
         drop(all);
         ingest.close().unwrap();
     });

@@ -64,7 +64,10 @@ fn subscription_from_tail_has_no_gaps() {
         let producer = spawn_producer(&log, 0, 3);
         let before = log.committed().0;
         let deliveries = Arc::new(Deliveries::default());
-        log.stream(stream(1)).subscribe(SubscribeOptions::new(), deliveries.callback()).unwrap().detach();
+        log.stream(stream(1))
+            .subscribe(SubscribeOptions::new().start(Start::Now), deliveries.callback())
+            .unwrap()
+            .detach();
         let after = log.committed().0;
         producer.join().unwrap();
         log.stream(stream(1)).append(&batch(9, 0)).unwrap();

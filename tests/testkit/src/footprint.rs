@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use stratalog::{CompactOptions, Log, SubscribeOptions};
+use stratalog::{CompactOptions, Log, Start, SubscribeOptions};
 
 use crate::{batch, open_files, stream, thread_count};
 
@@ -45,9 +45,10 @@ pub fn small_logs(directory: &Path, count: usize) -> Vec<Log> {
 /// Subscribes to each log, and waits until the subscriber has received a record.
 pub fn subscribe(logs: &[Log]) {
     for log in logs {
-        let subscription = log.stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(())).unwrap();
+        let subscription =
+            log.stream(stream(1)).subscribe(SubscribeOptions::new().start(Start::Now), |_| Ok(())).unwrap();
         let appended = log.stream(stream(1)).append(["record"]).unwrap();
-        assert!(subscription.wait_for(appended.first_seq_id, None).unwrap());
+        subscription.wait_for(appended.first_seq_id, None).unwrap();
         subscription.detach();
     }
 }

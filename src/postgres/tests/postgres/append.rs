@@ -92,7 +92,7 @@ fn subscription_waits_for_append_through_another_handle() {
     let subscription = reader.subscribe(stratalog::Start::Oldest, |_| Ok(())).unwrap();
     for _ in 0..20 {
         let seq_id = writer.append(&[record("a")]).unwrap().first_seq_id;
-        assert!(subscription.wait_for(seq_id, Some(testkit::TIMEOUT)).unwrap());
+        subscription.wait_for(seq_id, Some(testkit::TIMEOUT)).unwrap();
     }
 }
 

@@ -36,11 +36,11 @@ fn check_bad_collections(schema: &str, producer: &Ingest, consumer: &Ingest) {
         stopped.map(|item| item.collection.id()).eq([corrupt, overrun])
     });
     for (id, last) in Vec::from_iter(healthy.iter().map(append)) {
-        assert!(all.wait_for(id, last, TIMEOUT).unwrap());
+        all.wait_for(id, last, TIMEOUT).unwrap();
     }
     locks.commit();
     for (id, last) in &first[..3] {
-        assert!(all.wait_for(*id, *last, TIMEOUT).unwrap());
+        all.wait_for(*id, *last, TIMEOUT).unwrap();
     }
     assert_eq!(rx.try_iter().sum::<usize>(), 3 + 2 * healthy.len());
     let remaining = format!(

@@ -11,7 +11,7 @@
 """
 
 from ._native import VERSION as __version__
-from ._native import LogRecord, Record, Records, repair, restore, verify
+from ._native import LogRecord, Record, Records, Start, repair, restore, verify
 from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
 from .ingest import Collection, CollectionProgress, Ingest, Subscription, Subscriptions
@@ -37,6 +37,7 @@ __all__ = [
     "Records",
     "Retention",
     "SparseVector",
+    "Start",
     "Stream",
     "StreamCursor",
     "StreamInfo",

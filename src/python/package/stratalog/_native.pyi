@@ -2,8 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from os import PathLike
-from types import EllipsisType
-from typing import Any, final, overload
+from typing import Any, ClassVar, final, overload
 from uuid import UUID
 
 import numpy as np
@@ -12,6 +11,13 @@ import numpy.typing as npt
 from .records import Metadata, Operation, OperationRecord
 
 VERSION: str
+
+@final
+class Start:
+    """A start position that is neither a SeqId nor a cursor."""
+
+    NOW: ClassVar[Start]
+    """Skips the existing records."""
 
 @final
 class Record:
@@ -144,7 +150,7 @@ class Store:
     def pull_async(
         self,
         stream: str | UUID,
-        start: int | str | EllipsisType | None,
+        start: int | str | Start | None,
         end: int | None,
         max_records: int,
         advance_cursor: bool | None,
@@ -155,11 +161,11 @@ class Store:
     def subscribe_all(
         self, function: Callable[[str | UUID, Records], object], kwargs: dict[str, Any]
     ) -> str: ...
-    def wait_for_collection(self, id: str, stream: str | UUID, seq_id: int, seconds: float) -> bool: ...
+    def wait_for_collection(self, id: str, stream: str | UUID, seq_id: int, seconds: float) -> None: ...
     def progress(self, id: str) -> list[tuple[str | UUID, str, int, str | None, bool]]: ...
     def retire_cursor(self, name: str) -> bool: ...
     def deliver(self, stream: str | UUID) -> None: ...
-    def wait_for(self, id: str, seq_id: int, seconds: float) -> bool: ...
+    def wait_for(self, id: str, seq_id: int, seconds: float) -> None: ...
     def unsubscribe(self, id: str, timeout: float | None = None) -> bool: ...
     def committed(self) -> int: ...
     def cursor_handle(self, stream: str | UUID, name: str) -> Cursor: ...

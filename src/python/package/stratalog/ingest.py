@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from types import EllipsisType
 from typing import Any, NamedTuple
 
 import numpy.typing as npt
@@ -26,7 +25,7 @@ from .base import (
     forget_subscriptions,
     timeout_after,
 )
-from .errors import ClosedError, SubscriptionFailingError
+from .errors import ClosedError, SubscriptionFailingError, TimedOutError
 from .records import Metadata, Operation, OperationRecord
 
 _MAX_AWAITED_ATTEMPTS = 10
@@ -58,22 +57,27 @@ class _Subscriber:
         self._store = store
         self.id = id
 
-    def unsubscribe(self, timeout: float | None = None) -> bool:
+    def unsubscribe(self, timeout: float | None = None) -> None:
         """End the subscription and wait for a running callback, for at most ``timeout`` seconds.
 
-        Returns ``False`` if the wait timed out.
+        Raises:
+            TimedOutError: The callback is still running. It receives no further batch.
         """
         with suppress(ClosedError):  # Closing the log has already ended the subscription.
-            if not self._store.unsubscribe(self.id, timeout):
-                return False
+            # Without a timeout, only the interpreter's exit can cut the wait short.
+            if not self._store.unsubscribe(self.id, timeout) and timeout is not None:
+                raise TimedOutError(
+                    f"subscription {self.id} is still stopping; call unsubscribe again to wait for it"
+                )
         _SUBSCRIPTIONS.discard((self._store, self.id))
-        return True
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.unsubscribe(timeout_after(error))
+        # There is a timeout only after an exception, which must not be replaced.
+        with suppress(TimedOutError):
+            self.unsubscribe(timeout_after(error))
 
 
 class Subscription(_Subscriber):
@@ -84,18 +88,19 @@ class Subscription(_Subscriber):
         """A dict of ``state``, ``seq_id``, ``lag_records``, ``delivered``, ``failures``, ``last_error``."""
         return _native.subscription(self._store, self.id) or {"state": "unsubscribed"}
 
-    def wait_for(self, seq_id: int, timeout: float | None = None) -> bool:
+    def wait_for(self, seq_id: int, timeout: float | None = None) -> None:
         """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
 
-        This also waits for the subscription's cursor. Returns ``False`` if ``timeout`` seconds pass first.
+        This also waits for the subscription's cursor.
 
         Raises:
+            TimedOutError: ``timeout`` seconds have passed first.
             SubscriptionFailingError: The callback is failing when the timeout expires or, without a timeout,
                 has failed ten times in a row. The subscription keeps retrying.
             InvalidArgumentError: ``seq_id`` is not committed, the subscription terminated before reaching
                 it, or the caller is a callback.
         """
-        return _wait(partial(self._store.wait_for, self.id, seq_id), timeout)
+        _wait(partial(self._store.wait_for, self.id, seq_id), timeout)
 
     def __repr__(self) -> str:
         return f"<Subscription {self.id}, {self.status['state']}>"
@@ -126,9 +131,9 @@ class Subscriptions(_Subscriber):
         """
         return [CollectionProgress(*progress) for progress in self._store.progress(self.id)]
 
-    def wait_for(self, collection: StreamName, seq_id: int, timeout: float | None = None) -> bool:
+    def wait_for(self, collection: StreamName, seq_id: int, timeout: float | None = None) -> None:
         """Wait until a collection's records through ``seq_id`` are consumed. See ``Subscription.wait_for``."""
-        return _wait(partial(self._store.wait_for_collection, self.id, collection, seq_id), timeout)
+        _wait(partial(self._store.wait_for_collection, self.id, collection, seq_id), timeout)
 
     def __repr__(self) -> str:
         return f"<Subscriptions {self.id}>"
@@ -258,7 +263,7 @@ class Collection(BaseStream):
 
     def follow(
         self,
-        start: int | str | EllipsisType | None = ...,
+        start: int | str | _native.Start | None = None,
         end: int | None = None,
         *,
         max_batch_records: int = 1024,
@@ -284,7 +289,7 @@ class Collection(BaseStream):
     def subscribe(
         self,
         consume: Callable[[_native.Records], object],
-        start: int | str | EllipsisType | None = ...,
+        start: int | str | _native.Start | None = None,
         end: int | None = None,
         *,
         dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
@@ -300,9 +305,9 @@ class Collection(BaseStream):
 
         Args:
             consume: A synchronous function that handles one batch.
-            start: An exclusive SeqId, a cursor name, or ``None`` for new records only. A cursor is saved when
-                the subscription has caught up, fails or stops, and about every 100 ms while it is behind. By
-                default, delivery begins at the oldest remaining record.
+            start: An exclusive SeqId, a cursor name, ``None`` for the oldest remaining record, or ``Start.NOW``
+                to skip the existing records. A cursor is saved when the subscription has caught up, fails or
+                stops, and about every 100 ms while it is behind.
             end: The last SeqId to deliver.
             dead_letter: If set, ``PermanentError`` or reaching ``max_attempts`` splits the batch until a single
                 record fails. This function receives that record and the error message, and delivery continues
@@ -404,7 +409,7 @@ class Ingest(BaseLog):
         forget_subscriptions(self._store)
 
 
-def _wait(wait: Callable[[float], bool], timeout: float | None) -> bool:
+def _wait(wait: Callable[[float], None], timeout: float | None) -> None:
     """Implement ``wait_for`` with ``wait``, which waits for the given number of seconds."""
     remaining = math.inf if timeout is None else timeout
     deadline = time.monotonic() + remaining
@@ -412,10 +417,10 @@ def _wait(wait: Callable[[float], bool], timeout: float | None) -> bool:
     while True:
         try:
             # Short waits let the interpreter handle signals.
-            if wait(min(remaining, 0.1)):
-                return True
+            return wait(min(remaining, 0.1))
+        except TimedOutError:
             if time.monotonic() >= deadline:
-                return False
+                raise
         except SubscriptionFailingError as error:
             # The cause of earlier failures may be gone, so at least one more attempt has to fail.
             max_attempts = max_attempts or max(_MAX_AWAITED_ATTEMPTS, error.attempts + 1)

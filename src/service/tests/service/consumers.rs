@@ -49,7 +49,7 @@ fn another_process_cannot_remove_the_cursor_of_one_collection() {
             consumer.subscribe_all(Start::cursor("c"), move |_, entries| Ok(tx.send(entries[0].seq_id)?));
         let all = all.unwrap();
         let first = append(consumer, "a");
-        assert!(all.wait_for("a", first, TIMEOUT).unwrap());
+        all.wait_for("a", first, TIMEOUT).unwrap();
         let error = other.collection("a").cursor("c").remove().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
         let second = append(consumer, "a");
@@ -160,7 +160,7 @@ fn survivor_of_two_consumers_with_one_cursor_misses_nothing() {
         let consume_round = |all: &Subscriptions| {
             let appended = Vec::from_iter(tenants.iter().map(|tenant| (tenant, append(old, tenant))));
             for (tenant, last) in appended {
-                assert!(all.wait_for(tenant, last, TIMEOUT).unwrap());
+                all.wait_for(tenant, last, TIMEOUT).unwrap();
             }
         };
 
@@ -211,7 +211,7 @@ fn status_shows_that_the_token_may_not_purge() {
     let ingest = ClientOptions::new().token("indexer").connect(&format!("http://{address}")).unwrap();
     let options = SubscribeOptions::from(Start::cursor("c")).purge(true);
     let all = ingest.subscribe_all(options, |_, _| Ok(())).unwrap();
-    assert!(all.wait_for("notes", append(&ingest, "notes"), TIMEOUT).unwrap());
+    all.wait_for("notes", append(&ingest, "notes"), TIMEOUT).unwrap();
 
     let progress = all.status().unwrap().remove(0);
     assert_eq!((progress.state, progress.lag_records), (SubscriptionState::Retrying, 0));

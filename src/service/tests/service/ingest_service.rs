@@ -208,7 +208,7 @@ async fn snapshot_removes_only_abandoned_downloads() {
     paths.iter().for_each(|path| std::fs::create_dir_all(path.join("data")).unwrap());
     let active = std::fs::File::open(&paths[1]).unwrap();
     active.lock().unwrap();
-    let report = connect(service.address).snapshot(&parent.path().join("a.b")).unwrap();
+    let report = connect(service.address).snapshot(parent.path().join("a.b")).unwrap();
     assert_eq!(report.written_bytes, report.bytes);
     assert_eq!(paths.map(|path| path.exists()), [false, true, true, true]);
     service.shutdown().await;

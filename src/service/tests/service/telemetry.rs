@@ -79,8 +79,9 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
         service.ingest.collection(*id).cursor("indexer").advance(seq_ids[0]).unwrap();
         service.ingest.collection(*id).cursor(format!("only {id}")).advance(seq_ids[1]).unwrap();
     }
-    let subscribe =
-        |n: usize| client.subscribe(ids[n % 3], SubscribeOptions::new(), |_| Ok(())).unwrap().detach();
+    let subscribe = |n: usize| {
+        client.subscribe(ids[n % 3], SubscribeOptions::new().start(Start::Now), |_| Ok(())).unwrap().detach()
+    };
     let subscriptions: Vec<_> = (0..15).map(subscribe).collect();
     wait_for_metric(status, "subscriptions", 15);
     client.unsubscribe(&subscriptions[0]).unwrap();

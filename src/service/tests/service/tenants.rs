@@ -108,7 +108,7 @@ fn consumer_that_is_overtaken_logs_a_warning() {
     let last = append();
     service.ingest.collection("a").cursor("c").advance(last).unwrap();
     sink.open();
-    assert!(slow.unwrap().wait_for("a", last, TIMEOUT).unwrap());
+    slow.unwrap().wait_for("a", last, TIMEOUT).unwrap();
     assert!(INCIDENTS.lock().contains(&Incident::Overlap));
 }
 

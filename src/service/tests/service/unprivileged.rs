@@ -32,7 +32,7 @@ fn serve_snapshot_and_migrate_without_parent_access() {
         let sandbox = Sandbox::new(STRATALOGD, parent_mode, &["log", "remote", "local", "moved"]);
         let (daemon, client) = start(&sandbox);
         submit_500(&client);
-        client.snapshot(&sandbox.path("remote")).unwrap();
+        client.snapshot(sandbox.path("remote")).unwrap();
         assert_eq!(count_records(&sandbox.path("remote")), 500);
 
         submit_500(&client);
@@ -59,7 +59,7 @@ fn remote_snapshot_is_private_and_verified() {
 
     submit_500(&client);
     fs::File::options().write(true).open(&segment).unwrap().write_all_at(b"garbage", 6_000).unwrap();
-    let error = client.snapshot(&sandbox.path("backups/next")).unwrap_err().to_string();
+    let error = client.snapshot(sandbox.path("backups/next")).unwrap_err().to_string();
     assert!(error.contains(SEGMENT), "{error}");
     assert_eq!(fs::read_dir(sandbox.path("backups")).unwrap().count(), 1);
 }

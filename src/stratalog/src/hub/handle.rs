@@ -52,19 +52,21 @@ impl Subscription {
         self.hub.status_of(&self.shared, self.hub.scheduler().phase(&self.shared))
     }
 
-    /// Blocks until the subscription has consumed its records through `seq_id`. Returns `false` on timeout.
+    /// Blocks until the subscription has consumed its records through `seq_id`.
     ///
     /// Those records are delivered without [lingering](SubscribeOptions::linger). If the subscription advances
     /// a cursor, this also waits for that, so the records can then be purged.
     ///
     /// # Errors
-    /// Returns [`SubscriptionFailing`](crate::Error::SubscriptionFailing), with the callback's error, if the
+    /// Returns [`TimedOut`](crate::Error::TimedOut) if the timeout expires first.
+    ///
+    /// Returns [`SubscriptionFailing`](crate::Error::SubscriptionFailing) instead, with the callback's error, if the
     /// subscription is failing when the timeout expires. Without a timeout, it does so after ten consecutive
     /// failures, which take five seconds by default. The subscription keeps retrying in both cases.
     ///
     /// Also fails if the log is closed, `seq_id` is not committed, the subscription terminates before `seq_id`,
     /// or the call would block a callback.
-    pub fn wait_for(&self, seq_id: SeqId, timeout: impl Into<Option<Duration>>) -> Result<bool> {
+    pub fn wait_for(&self, seq_id: SeqId, timeout: impl Into<Option<Duration>>) -> Result<()> {
         self.hub.wait_until_consumed(&self.shared, seq_id, timeout.into())
     }
 

@@ -20,17 +20,17 @@ pub(super) const MAX_DELAY: Duration = Duration::from_secs(100 * 365 * 24 * 3600
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Start {
-    /// Starts after the last committed record.
-    #[default]
-    Now,
     /// Starts with the oldest record that has not been purged.
+    #[default]
     Oldest,
+    /// Skips the existing records, and starts after the last one that is committed.
+    Now,
     /// Starts after the given SeqId.
     After(SeqId),
     /// Starts after the named durable cursor. A missing cursor is created at the stream's purge point, and
     /// from then on protects later records from being purged.
     ///
-    /// A subscription [advances the cursor](SubscribeOptions::advance_cursor) whenever its callback succeeds.
+    /// A subscription [advances the cursor](SubscribeOptions::advance_cursor) past what its callback consumes.
     /// A [`Pull`](crate::Pull) cannot tell when a batch has been processed, so its owner advances the cursor.
     Cursor(String),
 }
@@ -70,9 +70,9 @@ pub enum Delivery {
 /// # Examples
 ///
 /// ```
-/// use stratalog::{SeqId, Start, SubscribeOptions};
+/// use stratalog::{Start, SubscribeOptions};
 ///
-/// let everything = SubscribeOptions::new().id("indexer").start(SeqId(0));
+/// let everything = SubscribeOptions::new().id("indexer");
 /// let resumable = SubscribeOptions::new().start(Start::cursor("indexer")).max_batch_records(100);
 /// ```
 #[derive(Debug, Clone, Default)]
@@ -120,7 +120,7 @@ impl SubscribeOptions {
         SubscribeOptions::default()
     }
 
-    /// Sets the start, which must not be beyond the end of the stream. Defaults to [`Start::Now`].
+    /// Sets the start, which must not be beyond the end of the stream. Defaults to [`Start::Oldest`].
     #[must_use]
     pub fn start(mut self, start: impl Into<Start>) -> Self {
         self.start = start.into();

@@ -81,7 +81,7 @@ impl Ingest {
     ///
     /// # Errors
     /// See [`Log::open`].
-    pub fn open(directory: impl AsRef<Path>) -> crate::Result<Self> {
+    pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         IngestOptions::new().open(directory)
     }
 
@@ -89,7 +89,7 @@ impl Ingest {
     ///
     /// # Errors
     /// Fails if memory or a background thread cannot be allocated.
-    pub fn ephemeral() -> crate::Result<Self> {
+    pub fn ephemeral() -> Result<Self> {
         IngestOptions::new().ephemeral()
     }
 
@@ -110,7 +110,7 @@ impl Ingest {
         Ok(Ingest::assemble(hub, backend, Source::Remote(cache), Delivery::default()))
     }
 
-    pub(super) fn local(log: Log, delivery: Delivery) -> crate::Result<Self> {
+    pub(super) fn local(log: Log, delivery: Delivery) -> Result<Self> {
         let backend = Arc::new(LocalBackend::new(log.clone()));
         Ok(Ingest::assemble(log.hub()?, backend, Source::Local(log), delivery))
     }
@@ -209,7 +209,7 @@ impl Ingest {
     /// })?;
     ///
     /// let seq_id = ingest.submit_embedding("acme", &OperationRecord::add("invoice-1"))?;
-    /// assert!(indexer.wait_for("acme", seq_id, None)?);
+    /// indexer.wait_for("acme", seq_id, None)?;
     /// # Ok::<(), stratalog::ingest::Error>(())
     /// ```
     pub fn subscribe_all<F>(&self, options: impl Into<SubscribeOptions>, consume: F) -> Result<Subscriptions>
@@ -330,7 +330,7 @@ impl Ingest {
         })
     }
 
-    /// Blocks until a subscription has consumed its records through `seq_id`. Returns `false` on timeout.
+    /// Blocks until a subscription has consumed its records through `seq_id`.
     ///
     /// # Errors
     /// See [`Subscription::wait_for`](crate::Subscription::wait_for).
@@ -339,7 +339,7 @@ impl Ingest {
         id: &SubscriptionId,
         seq_id: SeqId,
         timeout: impl Into<Option<Duration>>,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         self.0.backend.check_open()?;
         Ok(self.0.hub.wait_for(id, seq_id, timeout.into())?)
     }
@@ -412,8 +412,8 @@ impl Ingest {
     ///
     /// # Errors
     /// Returns [`LogError::Invalid`] if the log is stored in a database.
-    pub fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {
-        self.backend()?.snapshot(target)
+    pub fn snapshot(&self, target: impl AsRef<Path>) -> Result<SnapshotReport> {
+        self.backend()?.snapshot(target.as_ref())
     }
 
     /// Ends the subscriptions of this handle or its local log, and deletes all collections and cursors.

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::Ingest;
+use super::{Ingest, Result};
 use crate::storage::{MemoryStorage, Storage};
-use crate::{Delivery, Log, Options, Result};
+use crate::{Delivery, Log, Options};
 
 /// Options for opening a local [`Ingest`].
 ///
@@ -14,7 +14,7 @@ use crate::{Delivery, Log, Options, Result};
 /// use stratalog::ingest::IngestOptions;
 ///
 /// let ingest = IngestOptions::new().log(Options::new().segment_bytes(16 << 20)).ephemeral()?;
-/// # Ok::<(), stratalog::Error>(())
+/// # Ok::<(), stratalog::ingest::Error>(())
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct IngestOptions {

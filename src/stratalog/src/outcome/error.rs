@@ -1,5 +1,6 @@
 //! The error type shared by all ingest backends.
 
+use std::io;
 use std::sync::Arc;
 
 use crate::error::{Error as LogError, ErrorKind};
@@ -149,6 +150,13 @@ impl From<Error> for LogError {
             Error::Log(error) => error,
             error => LogError::Backend { kind: error.kind(), unavailable, error: Arc::new(error) },
         }
+    }
+}
+
+/// Keeps the kind of a failed system call. The original error is available through [`io::Error::downcast`].
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        io::Error::new(LogError::from(error.clone()).io_kind(), error)
     }
 }
 

@@ -25,7 +25,8 @@ async fn next(batches: &mut BatchStream) -> Result<Option<Vec<u64>>, Error> {
 async fn yields_stored_then_live_records_and_ends_with_its_range() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
-    let mut batches = from_start(&log, PullOptions::new().max_batch_records(2).end(SeqId(5)));
+    let mut batches =
+        from_start(&log, PullOptions::new().start(Start::Now).max_batch_records(2).end(SeqId(5)));
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [1, 2]);
     assert_eq!(next(&mut batches).await.unwrap().unwrap(), [3]);
     assert!(tokio::time::timeout(Duration::from_millis(10), batches.next()).await.is_err());
@@ -42,8 +43,8 @@ async fn yields_stored_then_live_records_and_ends_with_its_range() {
 async fn ends_after_an_error() {
     let log = memory_log();
     let last = fill(&log, stream(1), 10);
-    let mut purged = from_start(&log, PullOptions::new());
-    let mut closed = from_start(&log, PullOptions::new());
+    let mut purged = from_start(&log, PullOptions::new().start(Start::Now));
+    let mut closed = from_start(&log, PullOptions::new().start(Start::Now));
     assert_eq!(next(&mut closed).await.unwrap().unwrap().len(), 10);
     log.stream(stream(1)).purge(SeqId(last.0 - 1)).unwrap();
     assert!(matches!(next(&mut purged).await, Err(Error::Purged { .. })));

@@ -25,7 +25,7 @@ fn hook_receives_only_rejected_records_in_order() {
             }
             Ok(records.iter().try_for_each(|record| tx.send((record.seq_id.0, false)))?)
         });
-        assert!(subscription.unwrap().wait_for(SeqId(20), Some(TIMEOUT)).unwrap());
+        subscription.unwrap().wait_for(SeqId(20), Some(TIMEOUT)).unwrap();
         let expected: Vec<_> = (1..=20).map(|seq_id| (seq_id, is_bad(&seq_id))).collect();
         assert_eq!(rx.try_iter().collect::<Vec<_>>(), expected);
         log.close().unwrap();

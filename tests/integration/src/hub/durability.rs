@@ -74,7 +74,7 @@ fn pull_resumes_after_power_cut() {
 fn reported_position_survives_power_cut() {
     assert_resumes(|log, _| {
         let subscription = log.stream(stream(2)).subscribe(from_start(), |_| Ok(())).unwrap();
-        assert!(subscription.wait_for(log.committed(), Some(TIMEOUT)).unwrap());
+        subscription.wait_for(log.committed(), Some(TIMEOUT)).unwrap();
         subscription.status().seq_id
     });
 }

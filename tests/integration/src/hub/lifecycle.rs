@@ -5,7 +5,7 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::{Delivery, Error, Log, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
+use stratalog::{Delivery, Error, Log, PullOptions, SeqId, Start, SubscribeOptions, SubscriptionState};
 use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 
 use super::{
@@ -22,7 +22,7 @@ fn close_stops_and_drops_all_callbacks() {
             let calls = Arc::clone(&calls);
             let delivery = if k == 0 { Delivery::Inline } else { Delivery::Threaded };
             log.stream(stream(1))
-                .subscribe(SubscribeOptions::new().delivery(delivery), move |_| {
+                .subscribe(SubscribeOptions::new().start(Start::Now).delivery(delivery), move |_| {
                     calls.fetch_add(1, Ordering::SeqCst);
                     thread::sleep(Duration::from_millis(1));
                     calls.fetch_add(1, Ordering::SeqCst);
@@ -41,9 +41,13 @@ fn close_stops_and_drops_all_callbacks() {
         assert_eq!(seen % 2, 0, "a callback is still running");
         assert_eq!(Arc::strong_count(&calls), 1, "a callback was not dropped");
         if let Some(log) = retained {
-            let result = log.stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()));
+            let result =
+                log.stream(stream(1)).subscribe(SubscribeOptions::new().start(Start::Now), |_| Ok(()));
             assert!(matches!(result, Err(Error::Closed)));
-            assert!(matches!(log.stream(stream(1)).pull(PullOptions::new()), Err(Error::Closed)));
+            assert!(matches!(
+                log.stream(stream(1)).pull(PullOptions::new().start(Start::Now)),
+                Err(Error::Closed)
+            ));
             log.close().unwrap();
         }
     }
@@ -54,7 +58,8 @@ fn detached_subscription_does_not_keep_log_open() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..30 {
         let log = buffered_options().open(dir.path()).unwrap();
-        let (subscription, rx) = subscribe_channel(&log, stream(1), SubscribeOptions::new());
+        let (subscription, rx) =
+            subscribe_channel(&log, stream(1), SubscribeOptions::new().start(Start::Now));
         subscription.detach();
         log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         assert_eq!(recv_seq_ids(&rx, 1), [testkit::seq_at(&log, stream(1), n + 1).0]);
@@ -69,7 +74,7 @@ fn close_from_callback_does_not_deadlock() {
         for _ in 0..3 {
             let log_clone = log.clone();
             let tx = tx.clone();
-            let options = SubscribeOptions::new().delivery(delivery);
+            let options = SubscribeOptions::new().start(Start::Now).delivery(delivery);
             log.stream(stream(1))
                 .subscribe(options, move |_| {
                     log_clone.close().unwrap();
@@ -162,7 +167,7 @@ fn closing_log_closes_subscriptions() {
     assert!(finished.load(Ordering::SeqCst));
     assert_eq!(running.status().delivered, 1);
     assert!(matches!(log.stream(stream(1)).append(batch(0, 1, 20)), Err(Error::Closed)));
-    let result = log.stream(stream(1)).subscribe(SubscribeOptions::new(), |_| Ok(()));
+    let result = log.stream(stream(1)).subscribe(SubscribeOptions::new().start(Start::Now), |_| Ok(()));
     assert!(matches!(result, Err(Error::Closed)));
     with_timeout(move || log.close().unwrap());
 }
@@ -178,7 +183,7 @@ fn unsubscribe_cycle_does_not_deadlock() {
         let barrier = Arc::clone(&barrier);
         let tx = tx.clone();
         log.stream(stream(1))
-            .subscribe(SubscribeOptions::new().id(format!("{k}")), move |_| {
+            .subscribe(SubscribeOptions::new().start(Start::Now).id(format!("{k}")), move |_| {
                 barrier.wait();
                 ingest.unsubscribe(&format!("{}", (k + 1) % N).into())?;
                 tx.send(()).unwrap();

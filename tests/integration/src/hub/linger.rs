@@ -38,7 +38,7 @@ fn linger_ends_for_full_batch_waiter_or_end_of_range() {
     assert_eq!(seq_ids(&rx.recv_timeout(TIMEOUT).unwrap()), [1, 2, 3]);
 
     append_and_linger();
-    assert!(subscription.wait_for(SeqId(4), Some(TIMEOUT)).unwrap());
+    subscription.wait_for(SeqId(4), Some(TIMEOUT)).unwrap();
     assert_eq!(seq_ids(&rx.try_recv().unwrap()), [4]);
 
     append_and_linger();
@@ -57,7 +57,7 @@ fn wait_accepts_any_committed_seq_id() {
     let log = memory_log();
     let subscription = log.stream(stream(1)).subscribe(from_start(), noop).unwrap();
     log.stream(stream(2)).append(batch(0, 2, 20)).unwrap();
-    assert!(subscription.wait_for(SeqId(2), Some(Duration::MAX)).unwrap());
+    subscription.wait_for(SeqId(2), Some(Duration::MAX)).unwrap();
     assert!(matches!(subscription.wait_for(SeqId(3), None), Err(Error::Invalid(_))));
     assert!(ingest(&log).wait_for(&"unknown".into(), SeqId(1), None).is_err());
 }
@@ -79,7 +79,7 @@ fn wait_ends_on_timeout_failure_or_close() {
     let subscription = log.stream(stream(1)).subscribe(options, move |_| Ok(released.recv()?)).unwrap();
     let result = subscription.wait_for(SeqId(1), Some(Duration::from_millis(5)));
     drop(release);
-    assert!(!result.unwrap());
+    assert!(matches!(result, Err(Error::TimedOut { seq_id: SeqId(1), .. })));
     let waiter = std::thread::spawn(move || subscription.wait_for(SeqId(1), None));
     log.close().unwrap();
     assert!(matches!(waiter.join().unwrap(), Err(Error::Closed)));

@@ -20,8 +20,9 @@ use super::{
 fn control_records_complete_bounded_ranges() {
     let log = open(&small_options(), &MemoryStorage::new());
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
-    let subscribe_until =
-        |end| log.stream(stream(2)).subscribe(SubscribeOptions::new().end(SeqId(end)), |_| Ok(()));
+    let subscribe_until = |end| {
+        log.stream(stream(2)).subscribe(SubscribeOptions::new().start(Start::Now).end(SeqId(end)), |_| Ok(()))
+    };
     let ends = [4, 5, 6].map(|end| subscribe_until(end).unwrap());
     let commits: [&dyn Fn() -> stratalog::Result<()>; 3] = [
         &|| log.stream(stream(1)).purge(SeqId(1)).map(|_| ()),
@@ -59,7 +60,7 @@ fn consumers_receive_inherited_records() {
     log.stream(stream(1)).append(batch(0, 3, 20)).unwrap();
     let threaded = subscribe_channel(&log, stream(2), from_start());
     let inline = subscribe_channel(&log, stream(2), from_start().delivery(Delivery::Inline));
-    let newest = subscribe_channel(&log, stream(2), SubscribeOptions::new());
+    let newest = subscribe_channel(&log, stream(2), SubscribeOptions::new().start(Start::Now));
     let mut pull = log.stream(stream(2)).pull(PullOptions::new().start(Start::After(SeqId(0)))).unwrap();
     assert!(pull.next_batch(Some(Duration::ZERO)).unwrap().is_empty());
     // The consumers are already positioned past the records that the fork will inherit.
@@ -139,7 +140,8 @@ fn read_only_subscription_survives_segment_reclaim() {
     let before = segments();
     log.stream(stream(2)).purge(log.committed()).unwrap();
     assert!(segments() < before, "no segment was reclaimed");
-    let (_subscription, rx) = subscribe_channel(&follower, stream(1), SubscribeOptions::new());
+    let (_subscription, rx) =
+        subscribe_channel(&follower, stream(1), SubscribeOptions::new().start(Start::Now));
     let appended = log.stream(stream(1)).append(batch(0, 1, 10)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [appended.first_seq_id.0]);
 }

@@ -5,7 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::{
-    Batch, Error, Log, LogOffset, ProducerId, PullOptions, Record, SeqId, SubscribeOptions, SubscriptionState,
+    Batch, Error, Log, LogOffset, ProducerId, PullOptions, Record, SeqId, Start, SubscribeOptions,
+    SubscriptionState,
 };
 use testkit::{at_offset, batch, idempotent, stream, with_options};
 
@@ -119,7 +120,7 @@ fn extreme_backoffs_do_not_block_append_or_close() {
     for delivery in DELIVERY_MODES {
         for (first, max) in DURATIONS.into_iter().flat_map(|a| DURATIONS.map(|b| (a, b))) {
             let log = seeded_log();
-            let options = SubscribeOptions::new().delivery(delivery).max_attempts(None);
+            let options = SubscribeOptions::new().start(Start::Now).delivery(delivery).max_attempts(None);
             let options = options.initial_backoff(first).max_backoff(max);
             let result = log.stream(stream(1)).subscribe(options, |_| Err("injected".into()));
             if first > max {
@@ -127,8 +128,11 @@ fn extreme_backoffs_do_not_block_append_or_close() {
                 continue;
             }
             let subscription = result.unwrap();
-            let (_subscription, rx) =
-                subscribe_channel(&log, stream(1), SubscribeOptions::new().delivery(delivery));
+            let (_subscription, rx) = subscribe_channel(
+                &log,
+                stream(1),
+                SubscribeOptions::new().start(Start::Now).delivery(delivery),
+            );
             for n in 0..3 {
                 log.stream(stream(1)).append(batch(3 + n, 1, 20)).unwrap();
             }
@@ -176,7 +180,7 @@ fn batch_and_attempt_limit_boundaries() {
 fn pull_timeout_boundaries() {
     for timeout in DURATIONS {
         let log = seeded_log();
-        let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
+        let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(Start::Now)).unwrap();
         if timeout < Duration::from_secs(1) {
             assert!(pull.next_batch(Some(timeout)).unwrap().is_empty());
         }

@@ -89,7 +89,7 @@ fn idle_pulls_ignore_other_streams() {
 fn readable_is_cancel_safe() {
     let log = memory_log();
     log.stream(stream(1)).append(batch(0, 2, 20)).unwrap();
-    let mut pull = log.stream(stream(1)).pull(PullOptions::new()).unwrap();
+    let mut pull = log.stream(stream(1)).pull(PullOptions::new().start(Start::Now)).unwrap();
     for n in 0..10 {
         let count = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&count));

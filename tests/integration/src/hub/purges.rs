@@ -80,7 +80,7 @@ fn consumers_that_advance_at_once_do_not_hold_each_other_back() {
         (0..8).map(|n| subscribe(&log, 1, &format!("c{n}"), Delivery::Threaded)).collect();
     for n in 1..=100 {
         let last = log.stream(stream(1)).append(["record"]).unwrap().first_seq_id;
-        subscriptions.iter().for_each(|subscription| _ = subscription.wait_for(last, None).unwrap());
+        subscriptions.iter().for_each(|subscription| subscription.wait_for(last, None).unwrap());
         assert_eq!(purged(&log, 1), LogOffset(n));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{Delivery, Log, Maintenance, PullOptions, Record, SubscribeOptions, Subscription};
+use stratalog::{Delivery, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, Subscription};
 use testkit::pull::next_batch;
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, batch, small_options, stream};
@@ -48,11 +48,11 @@ fn assert_returns_in_waker(call: fn(Log, Subscription)) {
         };
         let subscription = log
             .stream(stream(1))
-            .subscribe(SubscribeOptions::new().delivery(Delivery::Threaded), consume)
+            .subscribe(SubscribeOptions::new().start(Start::Now).delivery(Delivery::Threaded), consume)
             .unwrap();
         log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
         entered_rx.recv_timeout(TIMEOUT).unwrap();
-        let mut pull = log.stream(stream(2)).pull(PullOptions::new()).unwrap();
+        let mut pull = log.stream(stream(2)).pull(PullOptions::new().start(Start::Now)).unwrap();
         let (tx, rx) = mpsc::channel();
         let handle = log.clone();
         let waker = waker(move || {

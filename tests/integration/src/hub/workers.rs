@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::{Durability, Log, PullOptions, SeqId, SubscribeOptions, Subscription};
+use stratalog::{Durability, Log, PullOptions, SeqId, Start, SubscribeOptions, Subscription};
 use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
 use super::{from_start, log_with_threads, recv_seq_ids, subscribe_channel, with_timeout};
@@ -31,7 +31,7 @@ fn long_backfill_yields_worker() {
         .unwrap()
         .detach();
     started_rx.recv_timeout(TIMEOUT).unwrap();
-    let (_subscription, rx) = subscribe_channel(&log, stream(2), SubscribeOptions::new());
+    let (_subscription, rx) = subscribe_channel(&log, stream(2), SubscribeOptions::new().start(Start::Now));
     log.stream(stream(2)).append(batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [40_001]);
     assert!(consumed.load(Ordering::SeqCst) < 40_000, "the backfill never yielded");
@@ -79,11 +79,12 @@ fn block_workers(log: &Log, count: usize) -> (Receiver<()>, Vec<Subscription>, V
         let entered_tx = entered_tx.clone();
         let (sender, release_rx) = mpsc::channel::<()>();
         release.push(sender);
-        let subscription = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |_| {
-            let _ = entered_tx.send(());
-            let _ = release_rx.recv();
-            Ok(())
-        });
+        let subscription =
+            log.stream(stream(1)).subscribe(SubscribeOptions::new().start(Start::Now), move |_| {
+                let _ = entered_tx.send(());
+                let _ = release_rx.recv();
+                Ok(())
+            });
         subscriptions.push(subscription.unwrap());
     }
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();

@@ -133,7 +133,7 @@ fn collections_that_are_deleted_at_once_leave_no_cursors() {
         append(&ingest, &name);
         ingest.collection(name.as_str()).delete().unwrap();
     }
-    assert!(all.wait_for("last", append(&ingest, "last"), TIMEOUT).unwrap());
+    all.wait_for("last", append(&ingest, "last"), TIMEOUT).unwrap();
     wait_until("only the log-wide cursor and the last one remain", || {
         ingest.status().unwrap().cursors.len() == 2
     });
@@ -285,11 +285,11 @@ fn rollback_rebuilds_the_index_of_one_collection() {
     });
     let all = all.unwrap();
     for name in ["a", "a", "b"] {
-        assert!(all.wait_for(name, append(&ingest, name), TIMEOUT).unwrap());
+        all.wait_for(name, append(&ingest, name), TIMEOUT).unwrap();
     }
 
     ingest.collection("a").cursor("indexer").rollback(SeqId(0)).unwrap();
-    assert!(all.wait_for("a", append(&ingest, "a"), TIMEOUT).unwrap());
+    all.wait_for("a", append(&ingest, "a"), TIMEOUT).unwrap();
     let [a, b] = ["a", "b"].map(|name| ingest.collection(name).id());
     assert_eq!(*index.lock().unwrap(), [(b, 1), (a, 1), (a, 2), (a, 3)]);
 }

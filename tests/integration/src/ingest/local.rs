@@ -134,9 +134,9 @@ fn dropping_last_handle_closes_log() {
     let ingest = open().unwrap();
     let clone = ingest.clone();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
-    subscribe(&ingest, SubscribeOptions::new()).unwrap();
+    subscribe(&ingest, SubscribeOptions::new().start(Start::Now)).unwrap();
     drop(ingest);
-    assert!(matches!(open(), Err(LogError::Locked { .. })));
+    assert!(matches!(open(), Err(Error::Log(LogError::Locked { .. }))));
     clone.submit_embedding(COLLECTION, &record(3)).unwrap();
     drop(clone);
     let ingest = open().unwrap();
@@ -154,7 +154,10 @@ fn callback_can_close_log() {
             tx.send(handle.close())?;
             Ok(())
         };
-        ingest.subscribe(COLLECTION, SubscribeOptions::new().delivery(delivery), consume).unwrap().detach();
+        ingest
+            .subscribe(COLLECTION, SubscribeOptions::new().start(Start::Now).delivery(delivery), consume)
+            .unwrap()
+            .detach();
         ingest.submit_embedding(COLLECTION, &record(1)).unwrap();
         rx.recv_timeout(TIMEOUT).unwrap().unwrap();
         assert!(matches!(ingest.submit_embedding(COLLECTION, &record(2)), Err(Error::Log(LogError::Closed))));

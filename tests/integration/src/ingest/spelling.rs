@@ -57,3 +57,17 @@ fn sync_makes_buffered_records_durable() -> Result<()> {
     assert!(ingest.log().unwrap().durable() >= seq_id);
     Ok(())
 }
+
+#[test]
+fn opening_and_using_a_log_have_one_error_type() -> std::io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let backup = format!("{}/backup", dir.path().display());
+    Ingest::open(dir.path().join("log")).and_then(|ingest| ingest.snapshot(backup.as_str()))?;
+
+    let locked =
+        Ingest::open(dir.path().join("other")).and_then(|_first| Ingest::open(dir.path().join("other")));
+    let error = std::io::Error::from(locked.unwrap_err());
+    assert_eq!(error.kind(), std::io::ErrorKind::ResourceBusy);
+    assert!(error.downcast::<stratalog::ingest::Error>().is_ok());
+    Ok(())
+}

@@ -142,7 +142,7 @@ fn dropping_subscription_releases_log() {
     let stream = Log::open(dir.path()).unwrap().stream("s");
     let captured = stream.clone();
     let subscription = stream.subscribe(Start::Now, move |_| Ok(captured.log().sync()?)).unwrap();
-    assert!(subscription.wait_for(stream.append(["a"]).unwrap().first_seq_id, Some(TIMEOUT)).unwrap());
+    subscription.wait_for(stream.append(["a"]).unwrap().first_seq_id, Some(TIMEOUT)).unwrap();
     drop(stream);
     assert!(matches!(Log::open(dir.path()), Err(Error::Locked { .. })));
     drop(subscription);
@@ -153,7 +153,8 @@ fn dropping_subscription_releases_log() {
 fn closing_log_drops_callbacks() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         let stream = interleaved();
-        let (subscription, rx) = forward(&stream, SubscribeOptions::new().delivery(delivery));
+        let (subscription, rx) =
+            forward(&stream, SubscribeOptions::new().start(Start::Now).delivery(delivery));
         stream.log().close().unwrap();
         assert_eq!(rx.try_recv(), Err(mpsc::TryRecvError::Disconnected));
         assert_eq!(subscription.status().state, SubscriptionState::Closed);
@@ -195,7 +196,7 @@ fn closing_log_wakes_pull_next_to_subscription() {
 fn handle_is_independent_of_its_reused_id() {
     let stream = open(&buffered_options(), &MemoryStorage::new()).stream("s");
     let end = stream.append(["a"]).unwrap().first_seq_id;
-    let inline = SubscribeOptions::new().id("id").delivery(Delivery::Inline);
+    let inline = SubscribeOptions::new().start(Start::Now).id("id").delivery(Delivery::Inline);
     let (ended, _first) = forward(&stream, inline.clone().start(Start::Oldest).end(end));
     let (_successor, rx) = forward(&stream, inline);
     assert_eq!(ended.status().state, SubscriptionState::Ended);

@@ -28,7 +28,7 @@ const PURGES: [(&str, Action); 4] = [
     ("retention", |log| log.apply_retention(&Retention::new().max_log_bytes(1), None).map(drop)),
     ("subscription", |log| {
         let options = SubscribeOptions::new().start(Start::cursor("fast")).purge(true);
-        log.stream(stream(1)).subscribe(options, |_| Ok(()))?.wait_for(SeqId(4), None).map(drop)
+        log.stream(stream(1)).subscribe(options, |_| Ok(()))?.wait_for(SeqId(4), None)
     }),
 ];
 

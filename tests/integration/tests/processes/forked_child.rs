@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Batch, Durability, Error, Log, Options, PendingAppend, ProducerId, PullOptions, Reader, SeqId, StreamId,
-    SubscribeOptions,
+    Batch, Durability, Error, Log, Options, PendingAppend, ProducerId, PullOptions, Reader, SeqId, Start,
+    StreamId, SubscribeOptions,
 };
 use testkit::{idempotent, with_options};
 
@@ -184,13 +184,16 @@ fn hub_calls_fail_in_child() {
         }
         let fork_child = || {
             let mut inherited_pull = pull().unwrap();
-            let subscription = log.stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).unwrap();
+            let subscription =
+                log.stream(stream).subscribe(SubscribeOptions::new().start(Start::Now), |_| Ok(())).unwrap();
             run_in_child(|| {
                 let results = [
                     inherited_pull.next_batch(None).map(drop),
                     log.stream(stream).append(&batch).map(drop),
                     log.stream(stream).submit(&batch).map(drop),
-                    log.stream(stream).subscribe(SubscribeOptions::new(), |_| Ok(())).map(drop),
+                    log.stream(stream)
+                        .subscribe(SubscribeOptions::new().start(Start::Now), |_| Ok(()))
+                        .map(drop),
                     pull().map(drop),
                 ];
                 drop(inherited_pull);

@@ -36,7 +36,7 @@ fn start_consumer(ingest: &Ingest, root: &Path, cursor: &str) -> Subscriptions {
 fn delete_tenant(ingest: &Ingest, consumers: &[Subscriptions], tenant: &str) {
     let last = ingest.submit_embedding(tenant, &OperationRecord::delete(TENANT_DELETED)).unwrap();
     for consumer in consumers {
-        assert!(consumer.wait_for(tenant, last, TIMEOUT).unwrap());
+        consumer.wait_for(tenant, last, TIMEOUT).unwrap();
     }
     ingest.delete_log(tenant).unwrap();
 }

@@ -74,10 +74,11 @@ fn assert_background_work_runs() {
         let log = open(&options, &storage);
         let (_copies, copied) = count_records(&log, 2);
         let copy = log.stream(stream(2));
-        let copier = log.stream(stream(1)).subscribe(SubscribeOptions::new(), move |records| {
-            pollster::block_on(copy.submit(batch(0, records.len() as u64, 10))?)?;
-            Ok(())
-        });
+        let copier =
+            log.stream(stream(1)).subscribe(SubscribeOptions::new().start(Start::Now), move |records| {
+                pollster::block_on(copy.submit(batch(0, records.len() as u64, 10))?)?;
+                Ok(())
+            });
         let submit = |n| log.stream(stream(1)).submit(batch(n, 1, 5_000)).unwrap();
         let pending: Vec<_> = (0..50).map(submit).collect();
         pending.into_iter().for_each(|append| _ = pollster::block_on(append).unwrap());
@@ -112,7 +113,9 @@ fn only_a_log_without_background_work_opens_without_threads() {
         pollster::block_on(orders.submit(["record"]).unwrap()).unwrap();
         orders.append(["record"]).unwrap();
         assert_eq!(failing.status().state, SubscriptionState::Stopped, "a retry needs the timer");
-        assert_lacks_thread(orders.pull(PullOptions::new().end(SeqId::MAX)).unwrap().next_batch(None));
+        assert_lacks_thread(
+            orders.pull(PullOptions::new().start(Start::Now).end(SeqId::MAX)).unwrap().next_batch(None),
+        );
         log.run_maintenance().unwrap();
         log.close().unwrap();
     });

@@ -70,7 +70,7 @@ pub(super) fn present_and_future_collections_are_delivered(ingest: &Client) -> T
     received.expect(&collection(1).to_string(), &[1, 2, 3]);
 
     let last = append(ingest, "present", 1)?;
-    assert!(all.wait_for("present", last, ingest.timeout)?);
+    all.wait_for("present", last, ingest.timeout)?;
     assert_eq!(received.of("present"), [1, 2, 3]);
     assert_eq!(ingest.collection("present").cursor("c").backlog()?, 0);
     assert_err!(all.wait_for("unknown", last, None), Error::Log(LogError::Invalid(_)));
@@ -107,7 +107,7 @@ pub(super) fn log_wide_cursor_holds_back_every_purge(ingest: &Client) -> TestRes
     );
     assert_eq!(ingest.apply_retention(&Retention::new().max_stream_bytes(1), None)?, 0);
     let fast = Received::default().subscribe(ingest, from_cursor("fast").purge(true))?;
-    assert!(fast.wait_for("new", last, ingest.timeout)?);
+    fast.wait_for("new", last, ingest.timeout)?;
     new.purge_consumed()?;
     assert_eq!(unpurged(ingest, "new")?, 10);
 
@@ -168,7 +168,7 @@ pub(super) fn troubled_collections_delay_no_other(ingest: &Client) -> TestResult
     let failing = append(ingest, "failing", 1)?;
     append(ingest, "rejected", 2)?;
     append(ingest, "slow", 3)?;
-    assert!(all.wait_for("healthy", append(ingest, "healthy", 1)?, ingest.timeout)?);
+    all.wait_for("healthy", append(ingest, "healthy", 1)?, ingest.timeout)?;
     let error = all.wait_for("failing", failing, None).unwrap_err().to_string();
     assert!(error.contains("\"failing\"") && error.contains("the index is full"), "{error}");
 
@@ -193,7 +193,7 @@ pub(super) fn recreated_collection_is_consumed_again(ingest: &Client) -> TestRes
     for round in 1..=5 {
         let last = append(ingest, "a", 1)?;
         if round % 2 == 0 {
-            assert!(all.wait_for("a", last, ingest.timeout)?);
+            all.wait_for("a", last, ingest.timeout)?;
         }
         received.expect("a", &Vec::from_iter(1..=round));
         ingest.collection("a").delete()?;
@@ -220,7 +220,7 @@ pub(super) fn callback_gets_the_names_of_collections_that_come_and_go(ingest: &C
     });
     assert!(ingest.collections()?.iter().all(|info| info.name.is_some()));
     for name in NAMES {
-        assert!(all.wait_for(name, append(ingest, name, 1)?, ingest.timeout)?);
+        all.wait_for(name, append(ingest, name, 1)?, ingest.timeout)?;
     }
     assert_eq!(Vec::from_iter(received.0.lock().unwrap().keys()), NAMES);
     Ok(())
@@ -229,9 +229,9 @@ pub(super) fn callback_gets_the_names_of_collections_that_come_and_go(ingest: &C
 pub(super) fn collection_follows_a_rollback_of_its_cursor(ingest: &Client) -> TestResult {
     let received = Received::default();
     let all = received.subscribe(ingest, from_cursor("c"))?;
-    assert!(all.wait_for("a", append(ingest, "a", 2)?, ingest.timeout)?);
+    all.wait_for("a", append(ingest, "a", 2)?, ingest.timeout)?;
     ingest.collection("a").cursor("c").rollback(SeqId(0))?;
-    assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+    all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?;
     assert_eq!(received.of("a"), [1, 2, 1, 2, 3]);
     assert_eq!(all.status()?, []);
     Ok(())
@@ -243,9 +243,9 @@ pub(super) fn late_advance_does_not_undo_a_rollback(ingest: &Client) -> TestResu
     let received = Received::default();
     let all = received.subscribe(ingest, options.clone())?;
     let saving = append(ingest, "a", 2)?;
-    assert!(all.wait_for("a", saving, ingest.timeout)?);
+    all.wait_for("a", saving, ingest.timeout)?;
     cursor.rollback(SeqId(0))?;
-    assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+    all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?;
     assert_err!(cursor.advance(saving), Error::Log(LogError::CursorReset { .. }));
     assert_eq!(received.of("a"), [1, 2, 3]);
 
@@ -262,7 +262,7 @@ pub(super) fn late_advance_does_not_skip_records_after_a_deletion(ingest: &Clien
     let received = Received::default();
     let all = received.subscribe(ingest, from_cursor("c").advance_cursor(false))?;
     let saving = append(ingest, "a", 1)?;
-    assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+    all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?;
     ingest.collection("a").delete()?;
     assert!(cursor.advance(saving).is_err());
     let last = append(ingest, "a", 2)?;
@@ -279,7 +279,7 @@ pub(super) fn consumer_that_advances_itself_resumes_after_restart(backend: &mut 
     let received = Received::default();
     let all = received.subscribe(&ingest, options.clone())?;
     let saved = append(&ingest, "a", 2)?;
-    assert!(all.wait_for("a", append(&ingest, "a", 1)?, ingest.timeout)?);
+    all.wait_for("a", append(&ingest, "a", 1)?, ingest.timeout)?;
     ingest.collection("a").cursor("c").advance(saved)?;
     ingest.collection("a").purge_consumed()?;
     let last = append(&ingest, "a", 1)?;
@@ -300,7 +300,7 @@ pub(super) fn cursor_cannot_be_removed_from_one_collection(ingest: &Client) -> T
     for _ in 0..2 {
         let all = received.subscribe(ingest, from_cursor("c"))?;
         for _ in 0..2 {
-            assert!(all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?);
+            all.wait_for("a", append(ingest, "a", 1)?, ingest.timeout)?;
             assert_err!(remove(), error if error.kind() == ErrorKind::InvalidArgument);
         }
         drop(all);
@@ -360,7 +360,7 @@ pub(super) fn running_collection_follows_an_advance_of_its_cursor(ingest: &Clien
         std::thread::sleep(std::time::Duration::from_millis(100));
         Ok(tx.send(entries[0].log_offset.0)?)
     })?;
-    assert!(all.wait_for("a", last, ingest.timeout)?);
+    all.wait_for("a", last, ingest.timeout)?;
     assert_eq!(Vec::from_iter(rx.try_iter()), [1, 4]);
     Ok(())
 }
@@ -434,7 +434,7 @@ pub(super) fn reset_ends_the_consumer_of_all(ingest: &Client) -> TestResult {
 
 pub(super) fn unsuitable_options_create_no_log_wide_cursor(ingest: &Client) -> TestResult {
     for options in [
-        SubscribeOptions::new(),
+        SubscribeOptions::new().start(Start::Now),
         Start::Oldest.into(),
         from_cursor("c").end(SeqId(9)),
         from_cursor("c").delivery(Delivery::Inline),

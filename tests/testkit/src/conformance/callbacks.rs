@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::backend::AppendOptions;
-use stratalog::{CommitObserver, Delivery, SeqId, StreamId, SubscribeOptions};
+use stratalog::{CommitObserver, Delivery, SeqId, Start, StreamId, SubscribeOptions};
 
 use super::TestResult;
 use super::support::*;
@@ -32,7 +32,7 @@ pub(super) fn unsubscribe_stops_delivery_exhaustive(ingest: &Client) -> TestResu
 
 fn check_unsubscribe_under_load(ingest: &Client, rounds: u64) -> TestResult {
     for round in 0..rounds {
-        let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
+        let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
         let producer = ingest.spawn_threads(1, |ingest, _| {
             (0..20).try_for_each(|n| ingest.submit_embedding(collection(1), &record(n)).map(drop))
         });
@@ -42,7 +42,7 @@ fn check_unsubscribe_under_load(ingest: &Client, rounds: u64) -> TestResult {
         ingest.unsubscribe(&subscriber.id)?;
         subscriber.drain();
         producer.join()?.pop().unwrap_or(Ok(()))?;
-        let mut sentinel = ingest.subscriber(1, SubscribeOptions::new())?;
+        let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
         ingest.submit_embedding(collection(1), &record(99))?;
         sentinel.take(1)?;
         ingest.unsubscribe(&sentinel.id)?;
@@ -88,7 +88,7 @@ fn check_unsubscribe_from_callback(ingest: &Client, delivery: Delivery) -> TestR
     let assigned = ingest.submit(1, 0..3)?;
     assert_eq!(seq_ids(&subscriber.take(1)?), assigned[..1], "{delivery:?}");
     ingest.wait_for_status(&subscriber.id, |status| status.is_none())?;
-    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new())?;
+    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
     ingest.submit_embedding(collection(1), &record(3))?;
     sentinel.take(1)?;
     assert_eq!(subscriber.drain(), [], "{delivery:?}");
@@ -139,7 +139,7 @@ pub(super) fn callback_can_subscribe(ingest: &Client) -> TestResult {
         ingest.submit(1, 0..3)?;
         let client = ingest.clone();
         let (tx, rx) = mpsc::channel();
-        let options = SubscribeOptions::new().delivery(delivery);
+        let options = SubscribeOptions::new().start(Start::Now).delivery(delivery);
         let mut inner_options = Some(options.clone().start(SeqId(0)));
         let outer = ingest.subscriber_with(1, options, move |_| {
             let Some(options) = inner_options.take() else { return Ok(()) };
@@ -158,7 +158,7 @@ pub(super) fn callback_can_subscribe(ingest: &Client) -> TestResult {
 pub(super) fn callback_can_advance_cursor(ingest: &Client) -> TestResult {
     for (delivery, name) in [(Delivery::Threaded, "threaded"), (Delivery::Inline, "inline")] {
         let client = ingest.clone();
-        let options = SubscribeOptions::new().delivery(delivery);
+        let options = SubscribeOptions::new().start(Start::Now).delivery(delivery);
         let mut subscriber = ingest.subscriber_with(1, options, move |records| {
             if let Some(last) = records.last() {
                 client.advance_cursor(collection(1), name, last.seq_id)?;
@@ -273,7 +273,7 @@ pub(super) fn panicking_observer_is_isolated(ingest: &Client) -> TestResult {
         [mpsc::channel().0, tx].map(|tx| Arc::new(PanickingObserver(tx)) as Arc<dyn CommitObserver>);
     observers.iter().try_for_each(|observer| ingest.admin().observe(Arc::downgrade(observer)))?;
     for n in 1..=2 {
-        let mut subscriber = ingest.subscriber(n, SubscribeOptions::new())?;
+        let mut subscriber = ingest.subscriber(n, SubscribeOptions::new().start(Start::Now))?;
         ingest.submit(n, 0..3)?;
         subscriber.take(3)?;
         while rx.recv_timeout(ingest.timeout)? != collection(n) {}

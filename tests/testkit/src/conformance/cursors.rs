@@ -425,7 +425,7 @@ pub(super) fn each_run_from_a_cursor_receives_only_new_records(ingest: &Client) 
     for _ in 0..3 {
         let assigned = ingest.submit(1, 0..10)?;
         let mut subscriber = ingest.subscriber(1, Start::cursor("c").into())?;
-        assert!(ingest.wait_for(&subscriber.id, assigned[9], Some(ingest.timeout))?);
+        ingest.wait_for(&subscriber.id, assigned[9], Some(ingest.timeout))?;
         assert_eq!(cursor_seq_id(ingest, 1, "c")?, Some(assigned[9]));
         assert_eq!(seq_ids(&subscriber.drain()), assigned);
         ingest.unsubscribe(&subscriber.id)?;

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::{LogRecord, Result};
-use stratalog::{Delivery, Error as LogError, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
+use stratalog::{
+    Delivery, Error as LogError, PullOptions, SeqId, Start, SubscribeOptions, SubscriptionState,
+};
 
 use super::TestResult;
 use super::support::*;
@@ -67,15 +69,18 @@ pub(super) fn callback_never_runs_concurrently(ingest: &Client) -> TestResult {
         let running = AtomicBool::new(false);
         let overlapped = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&overlapped);
-        let mut subscriber =
-            ingest.subscriber_with(1, SubscribeOptions::new().delivery(delivery), move |_| {
+        let mut subscriber = ingest.subscriber_with(
+            1,
+            SubscribeOptions::new().start(Start::Now).delivery(delivery),
+            move |_| {
                 if running.swap(true, Ordering::SeqCst) {
                     flag.store(true, Ordering::SeqCst);
                 }
                 thread::yield_now();
                 running.store(false, Ordering::SeqCst);
                 Ok(())
-            })?;
+            },
+        )?;
         let producers = ingest.spawn_threads(4, |ingest, _| {
             (0..50).try_for_each(|n| ingest.submit_embedding(collection(1), &record(n)).map(drop))
         });
@@ -250,7 +255,7 @@ pub(super) fn subscription_outlasts_an_outage(ingest: &Client) -> TestResult {
         );
     }
     is_down.store(false, Ordering::SeqCst);
-    assert!(subscription.wait_for(assigned[199], Some(ingest.timeout))?);
+    subscription.wait_for(assigned[199], Some(ingest.timeout))?;
     assert_eq!(rx.try_iter().flatten().collect::<Vec<_>>(), assigned);
     Ok(())
 }
@@ -264,7 +269,7 @@ pub(super) fn subscription_stops_after_max_attempts(ingest: &Client) -> TestResu
     let error = status.last_error.unwrap_or_default();
     assert!(error.contains("the index is full"), "{error:?}");
     // Delivering later records would skip the one that failed.
-    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new())?;
+    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
     ingest.submit_embedding(collection(1), &record(1))?;
     sentinel.take(1)?;
     assert_eq!(seq_ids(&subscriber.drain()), [first; 4]);
@@ -300,7 +305,7 @@ pub(super) fn failing_record_is_diverted_after_max_attempts(ingest: &Client) -> 
         }
         Ok(records.iter().try_for_each(|record| consumed.send((record.log_offset.0, None)))?)
     })?;
-    assert!(ingest.wait_for(&subscriber.id, at[7], ingest.timeout)?);
+    ingest.wait_for(&subscriber.id, at[7], ingest.timeout)?;
     let expected = (1..=7).map(|offset| (offset, (offset == 5).then(|| "the index is full".to_owned())));
     assert_eq!(Vec::from_iter(outcomes.try_iter()), Vec::from_iter(expected));
     Ok(())

@@ -2,7 +2,7 @@
 
 use stratalog::backend::AppendOptions;
 use stratalog::ingest::Error;
-use stratalog::{Error as LogError, LogOffset, SeqId, SubscribeOptions};
+use stratalog::{Error as LogError, LogOffset, SeqId, Start, SubscribeOptions};
 
 use super::support::*;
 use super::{Backend, TestResult};
@@ -95,7 +95,7 @@ pub(super) fn reset_drops_collections_cursors_and_subscriptions(ingest: &Client)
         let at = ingest.fill(n, n)?;
         ingest.advance_cursor(collection(n), "c", at[1])?;
     }
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
     ingest.reset()?;
     assert!(ingest.subscription(&subscriber.id)?.is_none());
     for n in 1..=3 {
@@ -104,7 +104,7 @@ pub(super) fn reset_drops_collections_cursors_and_subscriptions(ingest: &Client)
     }
     assert_eq!(ingest.backlogs("c", 1)?.len(), 0);
     ingest.submit_embedding(collection(1), &record(9))?;
-    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new())?;
+    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
     ingest.submit_embedding(collection(1), &record(10))?;
     sentinel.take(1)?;
     assert_eq!(subscriber.drain(), []);
@@ -126,7 +126,7 @@ pub(super) fn status_lists_subscriptions_and_cursors(ingest: &Client) -> TestRes
     let at = ingest.fill(1, 5)?;
     ingest.advance_cursor(collection(1), "c", at[2])?;
     for id in ["one", "two"] {
-        ingest.subscriber(1, SubscribeOptions::new().id(id))?;
+        ingest.subscriber(1, SubscribeOptions::new().start(Start::Now).id(id))?;
     }
     let status = ingest.status()?;
     assert!(status.newest_seq_id >= at[5]);

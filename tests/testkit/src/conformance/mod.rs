@@ -235,7 +235,9 @@ cases! { $
         consumer_undoes_only_lost_records [restarts]
     }
     subscriptions {
-        default_start_delivers_only_new_records
+        default_start_is_the_oldest_record
+        start_now_delivers_only_new_records
+        timeout_of_a_wait_is_an_error
         start_at_zero_delivers_all_records
         start_at_newest_delivers_next_record
         start_is_exclusive_and_end_inclusive

@@ -174,7 +174,7 @@ pub(super) fn deleted_collection_accepts_new_records(ingest: &Client) -> TestRes
     ingest.submit(1, 0..10)?;
     ingest.delete_log(collection(1))?;
     let start = ingest.newest(1)?;
-    let mut live = ingest.subscriber(1, SubscribeOptions::new())?;
+    let mut live = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
     let assigned = ingest.submit_embeddings(collection(1), &[record(1), record(2)])?;
     assert_eq!(seq_ids(&live.take(2)?), assigned);
     let stored = ingest.read_after(1, start)?;

@@ -1,14 +1,48 @@
 //! Subscription ranges, IDs and status.
 
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
 use stratalog::ingest::{Consumer as _, Error};
-use stratalog::{Error as LogError, LogOffset, SeqId, SubscribeOptions, SubscriptionId, SubscriptionState};
+use stratalog::{
+    Error as LogError, LogOffset, PullOptions, SeqId, Start, SubscribeOptions, SubscriptionId,
+    SubscriptionState,
+};
 
 use super::TestResult;
 use super::support::*;
 
-pub(super) fn default_start_delivers_only_new_records(ingest: &Client) -> TestResult {
+pub(super) fn default_start_is_the_oldest_record(ingest: &Client) -> TestResult {
+    let at = ingest.fill(1, 5)?;
+    let notes = ingest.collection(collection(1));
+    notes.purge(at[2])?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().max_batch_records(2))?;
+    assert_eq!(seq_ids(&subscriber.take(3)?), at[3..]);
+    assert_eq!(notes.pull(PullOptions::new())?.seq_id(), at[2]);
+    Ok(())
+}
+
+pub(super) fn timeout_of_a_wait_is_an_error(ingest: &Client) -> TestResult {
+    let last = ingest.fill(1, 1)?[1];
+    let gate = Arc::new(OnceLock::new());
+    let sink = Arc::clone(&gate);
+    let all = ingest.subscribe_all(Start::cursor("c"), move |_, _| {
+        sink.wait();
+        Ok(())
+    })?;
+    // The first wait usually ends before the collection has a subscription.
+    let results = [0, 200].map(|millis| all.wait_for(collection(1), last, Duration::from_millis(millis)));
+    gate.get_or_init(|| ());
+    for result in results {
+        assert_err!(result, Error::Log(LogError::TimedOut { .. }));
+    }
+    all.wait_for(collection(1), last, None)?;
+    Ok(())
+}
+
+pub(super) fn start_now_delivers_only_new_records(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
     let assigned = ingest.submit(1, 5..7)?;
     assert_eq!(seq_ids(&subscriber.take(2)?), assigned);
     Ok(())
@@ -48,7 +82,7 @@ pub(super) fn start_is_exclusive_and_end_inclusive(ingest: &Client) -> TestResul
 
 pub(super) fn subscription_waits_for_future_end(ingest: &Client) -> TestResult {
     let end = SeqId(ingest.submit(1, 0..1)?[0].0 + 3);
-    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().end(end))?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now).end(end))?;
     let first = ingest.submit_embedding(collection(1), &record(0))?;
     assert_eq!(seq_ids(&subscriber.take(1)?), [first]);
     // This batch straddles the end.
@@ -80,7 +114,7 @@ pub(super) fn empty_range_is_rejected(ingest: &Client) -> TestResult {
     }
     // The default start is the newest SeqId, so this range is empty too.
     assert_err!(
-        ingest.subscriber(1, SubscribeOptions::new().end(at[5])),
+        ingest.subscriber(1, SubscribeOptions::new().start(Start::Now).end(at[5])),
         Error::Log(LogError::OutOfRange { .. })
     );
     assert_eq!(ingest.status()?.subscriptions.len(), 0);
@@ -115,8 +149,8 @@ pub(super) fn subscription_ids_are_unique(ingest: &Client) -> TestResult {
     }
     ingest.unsubscribe(&subscriber.id)?;
     ingest.subscriber(2, options())?;
-    let first = ingest.subscriber(1, SubscribeOptions::new())?;
-    assert_ne!(first.id, ingest.subscriber(1, SubscribeOptions::new())?.id);
+    let first = ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?;
+    assert_ne!(first.id, ingest.subscriber(1, SubscribeOptions::new().start(Start::Now))?.id);
     Ok(())
 }
 

@@ -93,7 +93,7 @@ pub(super) fn unsubscribe_in_a_turn_repeats_nothing(ingest: &Client) -> TestResu
 pub(super) fn close_in_a_turn_repeats_nothing(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
     ingest.fill(1, RECORDS)?;
-    let idle = ingest.subscriber(2, SubscribeOptions::new())?.id;
+    let idle = ingest.subscriber(2, SubscribeOptions::new().start(Start::Now))?.id;
     let handle = ingest.clone();
     let (tx, rx) = mpsc::channel();
     interfere(&ingest, 1, one_by_one(), move || {
@@ -120,9 +120,10 @@ pub(super) fn wait_for_a_batch_of_a_turn_includes_its_save(ingest: &Client) -> T
         interfere(ingest, 1, one_by_one().delivery(Delivery::Threaded), move || Ok(released.recv()?))?;
     subscriber.take(MIDDLE as usize - 1)?;
     let is_saved = || ingest.cursor(1, "c").unwrap().is_some_and(|(seq_id, _)| seq_id >= seq_ids[1]);
-    assert!(!ingest.wait_for(&subscriber.id, seq_ids[1], Duration::ZERO)? || is_saved());
+    assert!(ingest.wait_for(&subscriber.id, seq_ids[1], Duration::ZERO).is_err() || is_saved());
     release.send(())?;
-    assert!(ingest.wait_for(&subscriber.id, seq_ids[1], ingest.timeout)? && is_saved());
+    ingest.wait_for(&subscriber.id, seq_ids[1], ingest.timeout)?;
+    assert!(is_saved());
     Ok(())
 }
 
@@ -153,7 +154,7 @@ pub(super) fn callback_can_save_each_batch_of_a_turn(ingest: &Client) -> TestRes
     let all = ingest.subscribe_all(one_by_one(), move |_, batch| {
         Ok(tx.send(cursor.advance(batch[0].seq_id)?.log_offset.0)?)
     })?;
-    assert!(all.wait_for(collection(1), seq_ids[RECORDS as usize], ingest.timeout)?);
+    all.wait_for(collection(1), seq_ids[RECORDS as usize], ingest.timeout)?;
     assert_eq!(Vec::from_iter(rx.try_iter()), Vec::from_iter(1..=RECORDS));
     assert!(ingest.collection(collection(1)).log_offsets()?.is_empty());
     Ok(())

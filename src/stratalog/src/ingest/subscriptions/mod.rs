@@ -103,7 +103,7 @@ impl Subscriptions {
         Ok(listed)
     }
 
-    /// Blocks until a collection's records have been consumed through `seq_id`. Returns `false` on timeout.
+    /// Blocks until a collection's records have been consumed through `seq_id`.
     ///
     /// # Errors
     /// Returns the errors of [`Subscription::wait_for`](crate::Subscription::wait_for), and the one that keeps the
@@ -113,7 +113,7 @@ impl Subscriptions {
         collection: impl Into<StreamName>,
         seq_id: SeqId,
         timeout: impl Into<Option<Duration>>,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         let Supervisor { ingest, roster, .. } = &*self.0;
         let collection = collection.into();
         let deadline = timeout.into().and_then(|timeout| Instant::now().checked_add(timeout));
@@ -128,7 +128,7 @@ impl Subscriptions {
             }
             let Some(member) = roster.wait_for_member(collection.id(), obsolete.as_ref(), deadline)? else {
                 if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                    return Ok(false);
+                    return Err(LogError::TimedOut { stream: collection, seq_id }.into());
                 }
                 continue;
             };
@@ -136,6 +136,7 @@ impl Subscriptions {
                 let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
                 let subscription = member.subscription.as_ref().map_err(|failure| failure.error.clone())?;
                 match subscription.wait_for(seq_id, remaining) {
+                    Err(error @ LogError::TimedOut { .. }) => return Err(error.into()),
                     // The next subscription may deliver the records.
                     Err(_) if member.is_obsolete(ingest.feed()) => {}
                     result => return Ok(result?),

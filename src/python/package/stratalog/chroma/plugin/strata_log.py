@@ -160,7 +160,8 @@ class StrataLog(Producer, Consumer):
         def deliver(records: _native.Records) -> None:
             consume(CODEC.log_records(records))
 
-        position = None if start is None else max(start, 0)
+        # In Chroma, a missing start skips the existing records.
+        position: int | _native.Start = _native.Start.NOW if start is None else max(start, 0)
         options = {"end": end, "id": str(id), "inline": True} | ({"max_attempts": 1} if is_segment else {})
         while True:
             try:
