@@ -1,6 +1,6 @@
 //! Converts the reads and saves of many collections to and from their messages.
 
-use stratalog::backend::{Advance, Page, PageRequest, Save, Saved};
+use stratalog::backend::{Advance, Page, PageRequest, Save, SaveReport, Saved};
 use stratalog::ingest::{CollectionInfo, Error, Result};
 use stratalog::{ErrorKind, LogOffset, Record, SeqId, StreamId};
 use stratalog_proto::status::from_status;
@@ -56,9 +56,10 @@ pub(crate) fn encode_save(save: &Save) -> v1::Save {
 }
 
 pub(crate) fn decode_saved(saved: v1::Saved) -> Result<Saved> {
+    let done = |purged| Saved::Done(SaveReport { purged, is_repeated: saved.is_repeated });
     Ok(match saved.outcome.ok_or_else(|| malformed("result of a save"))? {
-        Outcome::PurgedLogOffset(offset) => Saved::Done(Ok(LogOffset(offset))),
-        Outcome::PurgeFailure(failure) => Saved::Done(Err(decode_failure(failure).into())),
+        Outcome::PurgedLogOffset(offset) => done(Ok(LogOffset(offset))),
+        Outcome::PurgeFailure(failure) => done(Err(decode_failure(failure).into())),
         Outcome::Refusal(failure) => Saved::Refused(decode_failure(failure).into()),
         Outcome::Locked(_) => Saved::Locked,
     })

@@ -1,16 +1,19 @@
 //! Reads and updates cursors, one at a time or for many collections in one transaction.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use stratalog::backend::{CursorState, CursorUpdate, Save, Saved, log_wide_cursor_error};
+use stratalog::backend::{CursorState, CursorUpdate, Save, SaveReport, Saved, log_wide_cursor_error};
 use stratalog::ingest::Result;
 use stratalog::{Cursor, Error as LogError, LogOffset, PurgePoint, Resource, SeqId, StreamId};
+use tokio::time;
 use tokio_postgres::Row;
 
 use crate::query::{Outcome, Query, get, get_id, get_name, get_u64, params, to_bigint, uuid};
 use crate::store::Store;
 
 const MAX_NAME_BYTES: u64 = 255;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const LIST: &str = "
     select collection, name, log_offset, seq_at(collection, log_offset) as seq_id
@@ -71,30 +74,52 @@ pub(crate) fn save_many(store: &Arc<Store>, saves: &[Save], may_wait: bool) -> R
     if let Some(Err(error)) = saves.first().map(check) {
         return Ok(vec![Saved::Refused(error)]);
     }
-    let valid = || saves.iter().take_while(|save| check(save).is_ok());
-    let advances = || valid().map(|save| save.advance.as_ref());
+    let saves = &saves[..saves.iter().take_while(|save| check(save).is_ok()).count()];
+    let outcomes = if may_wait {
+        let saves = saves.to_vec();
+        store.run(|store| async move { save_waiting(&store, &saves).await })?
+    } else {
+        store.call(save_query(saves, false))?.outcomes()?
+    };
+    Ok(saves.iter().zip(outcomes).map(|(save, outcome)| finish_save(store, save, outcome)).collect())
+}
+
+/// Waits for the locks of a save. If many saves are doing so, it polls instead, to leave connections for other work.
+async fn save_waiting(store: &Store, saves: &[Save]) -> Result<Vec<(Outcome, SeqId)>> {
+    let deadline = store.deadline();
+    loop {
+        let permit = time::timeout(LOCK_POLL_INTERVAL, store.waiting_saves.acquire()).await;
+        let outcomes = store.database.call(&save_query(saves, permit.is_ok()), deadline).await?.outcomes()?;
+        if !outcomes.iter().any(|(outcome, _)| matches!(outcome, Outcome::Locked)) {
+            return Ok(outcomes);
+        }
+    }
+}
+
+fn save_query(saves: &[Save], may_wait: bool) -> Query {
+    let advances = || saves.iter().map(|save| save.advance.as_ref());
     let params = params![
-        Vec::from_iter(valid().map(|save| uuid(save.stream))),
+        Vec::from_iter(saves.iter().map(|save| uuid(save.stream))),
         Vec::from_iter(advances().map(|advance| Some(advance?.cursor.as_bytes().to_vec()))),
         Vec::from_iter(advances().map(|advance| Some(to_bigint(advance?.generation)))),
         Vec::from_iter(advances().map(|advance| Some(to_bigint(advance?.seq_id.0)))),
-        Vec::from_iter(valid().map(|save| save.purge)),
+        Vec::from_iter(saves.iter().map(|save| save.purge)),
         may_wait
     ];
-    let outcomes = store.call(Query::write(SAVE, params))?.outcomes()?;
-    Ok(saves.iter().zip(outcomes).map(|(save, outcome)| finish_save(store, save, outcome)).collect())
+    Query::write(SAVE, params)
 }
 
 fn finish_save(store: &Arc<Store>, save: &Save, outcome: (Outcome, SeqId)) -> Saved {
     match (outcome, &save.advance) {
-        ((Outcome::Done(purged, undeleted), seq_id), _) => {
+        ((Outcome::Done(purged, undeleted) | Outcome::Repeated(purged, undeleted), seq_id), _) => {
             if save.purge {
                 store.publish_purge(save.stream, PurgePoint::new(seq_id, LogOffset(purged)));
             }
             if undeleted > 0 {
                 store.spawn_reclaim(Some(save.stream));
             }
-            Saved::Done(Ok(LogOffset(purged)))
+            let is_repeated = matches!(outcome.0, Outcome::Repeated(..));
+            Saved::Done(SaveReport { purged: Ok(LogOffset(purged)), is_repeated })
         }
         ((Outcome::Locked, _), _) | (_, None) => Saved::Locked,
         (_, Some(advance)) => Saved::Refused(refusal(save.stream, &advance.cursor, advance.seq_id, outcome)),

@@ -42,7 +42,7 @@ const BUSY_PROCESSES: &str = "
 pub(crate) struct Pool {
     pub(crate) config: Arc<ConnectConfig>,
     /// The number of connections available to requests.
-    capacity: usize,
+    pub(crate) capacity: usize,
     idle_timeout: Duration,
     request_timeout: Duration,
     semaphore: Arc<Semaphore>,

@@ -168,7 +168,7 @@ pub(crate) fn uuid(id: StreamId) -> Uuid {
 pub(crate) enum Outcome {
     /// Success, with a log offset and a number. For an append, the first log offset and the record count.
     Done(u64, u64),
-    /// The batch had already been appended. Contains its first log offset and record count.
+    /// Like `Done`, but the batch had already been appended, or the cursor had already been saved.
     Repeated(u64, u64),
     /// The requested log offset is not allowed. Contains the collection's next log offset.
     OffsetMismatch(u64),

@@ -11,6 +11,7 @@ use stratalog::ingest::{Cancellation, CollectionInfo, CollectionStatus, Result};
 use stratalog::telemetry::report_background_error;
 use stratalog::{LogOffset, PurgePoint, SeqId, StreamId};
 use stratalog_runtime::Runtime;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_postgres::Row;
 use uuid::Uuid;
@@ -68,6 +69,8 @@ pub(crate) struct Store {
     pub(crate) cache: Arc<StatusCache>,
     /// The last record that this handle has appended. A database that has lost any of them has lost this one.
     pub(crate) last_append: Mutex<(StreamId, SeqId)>,
+    /// Limits the connections that saves occupy while they wait for a lock.
+    pub(crate) waiting_saves: Semaphore,
     timeout: Duration,
 }
 
@@ -75,6 +78,7 @@ impl Store {
     pub(crate) fn new(runtime: Runtime, database: Database, timeout: Duration) -> Self {
         Store {
             runtime,
+            waiting_saves: Semaphore::new(database.pool.capacity.div_ceil(4)),
             database,
             cache: Arc::default(),
             last_append: Mutex::new((StreamId::from_u128(0), SeqId(0))),

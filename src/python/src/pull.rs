@@ -29,8 +29,9 @@ struct Reader {
 
 impl Reader {
     fn stop(&self) {
-        // The follower logs a failure.
-        let _ = self.follower.as_deref().map(Follower::stop);
+        if let Some(follower) = &self.follower {
+            follower.stop();
+        }
     }
 }
 

@@ -352,9 +352,12 @@ impl Store {
 
     /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
     fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<u64>) -> PyResult<Option<u64>> {
-        let point = self.run(py, move |ingest| match upto {
-            Some(upto) => ingest.collection(stream.0).purge(SeqId(upto)).map(Some),
-            None => ingest.purge_log(stream.0.id()),
+        let point = self.handle()?.run(py, move |handle| {
+            handle.followers.save(Some(stream.0.id()));
+            match upto {
+                Some(upto) => handle.ingest.collection(stream.0).purge(SeqId(upto)).map(Some),
+                None => handle.ingest.purge_log(stream.0.id()),
+            }
         })?;
         Ok(point.map(|point| point.seq_id.0))
     }

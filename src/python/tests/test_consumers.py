@@ -309,6 +309,23 @@ def test_consumers_log_an_outage_and_stop(tmp_path: Path, caplog: pytest.LogCapt
     assert 'cursor "busy" was not saved' in caplog.text
 
 
+def test_iterators_share_one_grace_period(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def start(notes: Collection) -> object:
+        notes.append(ids(*"a" * 1_000))
+        batches = notes.follow("c", max_batch_records=1)
+        # The iterator saves every 100 ms, so it may take several batches until one is consumed but not saved.
+        while (await anext(batches))[0].log_offset - 1 == notes.cursors()[-1].log_offset:
+            pass
+        return batches
+
+    with service(tmp_path) as address:
+        ingest = connect(address, deadline=None)
+        iterators = [asyncio.run(start(ingest.collection(uuid4()))) for _ in range(30)]
+    ingest.close()
+    assert caplog.text.count("the cursor was not saved") == len(iterators)
+    assert "the log does not respond" in caplog.text
+
+
 def test_follow_advances_only_when_the_next_batch_is_requested(ingest: Ingest) -> None:
     notes = ingest.collection("notes")
     notes.append(ids("a", "b"))

@@ -178,3 +178,26 @@ fn unsubscribe_saves_exactly_what_was_consumed() {
         log.close().unwrap();
     });
 }
+
+#[test]
+fn wait_does_not_depend_on_a_later_callback() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let stream = log.stream(stream(1));
+        let first = stream.append(["a", "b", "c"]).unwrap().first_seq_id;
+        let gate = Arc::new(shuttle::sync::Mutex::new(()));
+        let sink = Arc::clone(&gate);
+        let closed = gate.lock().unwrap();
+        let options = SubscribeOptions::new().start(Start::cursor("c")).max_batch_records(1);
+        let subscription = stream.subscribe(options, move |records| {
+            if records[0].seq_id > first {
+                drop(sink.lock());
+            }
+            Ok(())
+        });
+        subscription.as_ref().unwrap().wait_for(first, None).unwrap();
+        assert_eq!(stream.cursor("c").get().unwrap().unwrap().seq_id, first);
+        drop(closed);
+        log.close().unwrap();
+    });
+}

@@ -26,7 +26,9 @@ use crate::support::median;
 /// The number of tenants and the round trip in milliseconds.
 const NETWORK_CASES: [(usize, u64); 3] = [(10_000, 2), (1_000, 20), (1, 20)];
 const POSTGRES_TENANTS: usize = 1_000;
-/// The length of each load.
+/// A client of PostgreSQL polls up to a second apart, so a short load would understate its share.
+const POSTGRES_DURATION: Duration = Duration::from_secs(10);
+/// The length of a load across the network.
 const DURATION: Duration = Duration::from_secs(3);
 /// The interval between the records whose delay is measured.
 const PERIOD: Duration = Duration::from_millis(1);
@@ -79,7 +81,7 @@ fn start_and_delay(queue: &mut dyn Queue, tenants: usize, round_trip: Duration) 
 fn cost_to_producers(queue: &mut dyn Queue) -> Result<[f64; 5]> {
     let load = |queue: &dyn Queue| {
         let start = Instant::now();
-        let count = produce(queue, POSTGRES_TENANTS, |_| start.elapsed() < DURATION)?;
+        let count = produce(queue, POSTGRES_TENANTS, |_| start.elapsed() < POSTGRES_DURATION)?;
         anyhow::Ok((count, count as f64 / start.elapsed().as_secs_f64()))
     };
     produce(queue, POSTGRES_TENANTS, |number| number < POSTGRES_TENANTS)?;

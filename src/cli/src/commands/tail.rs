@@ -1,5 +1,7 @@
 //! The `tail` command.
 
+use stratalog::ingest::Ingest;
+
 use crate::error::{CliError, Exit};
 use crate::output::{self, Output};
 use crate::reader::Start;
@@ -25,12 +27,19 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let stop = if args.follow { Some(StopSignal::install()?) } else { None };
-    let target = args.read.log.target();
-    let log = target.open_confirmed()?;
+    let log = args.read.log.target().open_confirmed()?;
+    if !args.follow {
+        return print(args, &log, None, out);
+    }
+    let stop = StopSignal::install()?;
+    // The grace period lets a request to a healthy service finish, so that only an outage causes an error.
+    stop.interrupt().with_grace().scope(|| print(args, &log, Some(&stop), out))
+}
+
+fn print(args: &Args, log: &Ingest, stop: Option<&StopSignal>, out: &mut Output) -> Result<Exit, CliError> {
     let start = args.read.since.map_or(Start::Last(args.lines), Start::Time);
     let skip = Skip { missing: true, corrupt: false };
-    let mut printer = RecordPrinter::new(&args.read, &log, start, None, skip)?;
+    let mut printer = RecordPrinter::new(&args.read, log, start, None, skip)?;
     let mut explain = args.lines > 0;
     loop {
         while printer.next(out)? {}
@@ -38,7 +47,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         if std::mem::take(&mut explain) {
             printer.explain_empty(args.follow)?;
         }
-        if printer.is_finished() || stop.as_ref().is_none_or(StopSignal::received) {
+        if printer.is_finished() || stop.is_none_or(StopSignal::received) {
             break;
         }
         if printer.wait(out)? {
@@ -49,7 +58,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         }
         if printer.deadline_passed() {
             // A commit from just before the deadline may still be hidden.
-            log_directory::confirm_or_note(&log, target.location)?;
+            log_directory::confirm_or_note(log, args.read.log.target().location)?;
             while printer.next(out)? {}
             out.flush()?;
             break;

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::backend::{Advance, Save, Saved};
+use stratalog::backend::{Advance, Save, SaveReport, Saved};
 use stratalog::ingest::{Ingest, LogRecord, Result};
 use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
@@ -135,7 +135,10 @@ fn repeated_save_waits_for_standby() {
     cluster.cancel_commit("save_cursors");
     assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated save");
     cluster.thaw_standby();
-    assert!(matches!(rx.recv_timeout(TIMEOUT).unwrap().unwrap()[..], [Saved::Done(Ok(LogOffset(1)))]));
+    assert!(matches!(
+        rx.recv_timeout(TIMEOUT).unwrap().unwrap()[..],
+        [Saved::Done(SaveReport { purged: Ok(LogOffset(1)), .. })]
+    ));
 }
 
 #[test]

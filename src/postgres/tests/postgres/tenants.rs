@@ -82,3 +82,28 @@ fn removal_sees_a_cursor_that_was_created_while_it_waited() {
     assert_eq!(removal.join().unwrap().unwrap_err().kind(), ErrorKind::InvalidArgument);
     assert_eq!(ingest.collection(A).cursor("c").backlog().unwrap(), 0);
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn locked_collections_occupy_few_connections() {
+    let schema = schema();
+    let ingest = open(&schema);
+    let locked = Vec::from_iter((10..50).map(collection).map(|id| {
+        ingest.collection(id).cursor("c").open().unwrap();
+        (id, ingest.submit_embedding(id, &record("a")).unwrap())
+    }));
+    let locks = Transaction::begin(&format!("update {schema}.cursors set log_offset = log_offset"));
+    let (tx, rx) = mpsc::channel();
+    let all = ingest.subscribe_all(Start::cursor("c"), move |_, _| Ok(tx.send(())?)).unwrap();
+    locked.iter().for_each(|_| rx.recv_timeout(TIMEOUT).unwrap());
+    all.wait_for(A, ingest.submit_embedding(A, &record("a")).unwrap(), TIMEOUT).unwrap();
+
+    // A process holds a tuple lock only while it waits for that row.
+    let waiting = format!(
+        "select count(*) from pg_locks where locktype = 'tuple' and relation = '{schema}.cursors'::regclass"
+    );
+    let waiting: usize = sql(&address(), &waiting).parse().unwrap();
+    locks.commit();
+    assert!(waiting <= 8, "{waiting} connections were waiting");
+    locked.into_iter().for_each(|(id, last)| all.wait_for(id, last, TIMEOUT).unwrap());
+}

@@ -1,7 +1,7 @@
 //! Handles `SaveCursors`.
 
 use stratalog::SeqId;
-use stratalog::backend::{Advance, MAX_LIST_LEN, Save, Saved};
+use stratalog::backend::{Advance, MAX_LIST_LEN, Save, SaveReport, Saved};
 use tonic::Status;
 
 use super::{Hooks, parse_collection, require_generation, reserved, to_failure};
@@ -31,22 +31,30 @@ pub(super) fn save_cursors(
     hooks.note_use(&Vec::from_iter(allowed.iter().map(|save| save.stream)))?;
     let mut applied = state.ingest.admin().save_many(&allowed, request.may_wait)?.into_iter();
 
-    let mut outcome = |save: &v1::Save| -> RpcResult<Outcome> {
-        if let Some(status) = denial(save) {
-            return Ok(Outcome::Refusal(status.into()));
+    let results = request.saves.iter().map(|save| match denial(save) {
+        Some(status) => Ok(v1::Saved { outcome: Some(Outcome::Refusal(status.into())), is_repeated: false }),
+        None => {
+            let saved = applied.next().ok_or_else(|| internal("a save has no result"))?;
+            encode_saved(saved, save.purge && !is_admin)
         }
-        Ok(match applied.next().ok_or_else(|| internal("a save has no result"))? {
-            Saved::Done(_) if save.purge && !is_admin => Outcome::PurgeFailure(
-                Status::permission_denied("purging requires a token with the admin role").into(),
-            ),
-            Saved::Done(Ok(purged)) => Outcome::PurgedLogOffset(purged.0),
-            Saved::Done(Err(error)) => Outcome::PurgeFailure(to_failure(error.into())?),
-            Saved::Refused(error) => Outcome::Refusal(to_failure(error.into())?),
-            Saved::Locked => Outcome::Locked(true),
-        })
-    };
-    let results = request.saves.iter().map(|save| Ok(v1::Saved { outcome: Some(outcome(save)?) }));
+    });
     Ok(SaveCursorsResponse { results: results.collect::<RpcResult<_>>()? })
+}
+
+fn encode_saved(saved: Saved, is_purge_denied: bool) -> RpcResult<v1::Saved> {
+    let is_repeated = matches!(saved, Saved::Done(SaveReport { is_repeated: true, .. }));
+    let outcome = match saved {
+        Saved::Done(_) if is_purge_denied => Outcome::PurgeFailure(
+            Status::permission_denied("purging requires a token with the admin role").into(),
+        ),
+        Saved::Done(report) => match report.purged {
+            Ok(purged) => Outcome::PurgedLogOffset(purged.0),
+            Err(error) => Outcome::PurgeFailure(to_failure(error.into())?),
+        },
+        Saved::Refused(error) => Outcome::Refusal(to_failure(error.into())?),
+        Saved::Locked => Outcome::Locked(true),
+    };
+    Ok(v1::Saved { outcome: Some(outcome), is_repeated })
 }
 
 fn parse_save(save: &v1::Save, may_purge: bool) -> RpcResult<Save> {

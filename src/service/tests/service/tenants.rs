@@ -88,6 +88,12 @@ fn limit_on_watches_is_reported_and_spares_the_other_collections() {
 
 #[test]
 fn consumer_that_is_overtaken_logs_a_warning() {
+    check_overlap(0);
+    check_overlap(1);
+}
+
+/// Advances a cursor to `ahead` records after the batch that its consumer is working on.
+fn check_overlap(ahead: usize) {
     static INCIDENTS: Mutex<Vec<Incident>> = Mutex::new(Vec::new());
     let runtime = Runtime::new().unwrap();
     let service = runtime.block_on(TestServer::start());
@@ -103,13 +109,13 @@ fn consumer_that_is_overtaken_logs_a_warning() {
             Ok(())
         }
     });
-    append();
+    let first = append();
     sink.wait_until_blocked();
-    let last = append();
+    let last = (0..ahead).fold(first, |_, _| append());
     service.ingest.collection("a").cursor("c").advance(last).unwrap();
     sink.open();
     slow.unwrap().wait_for("a", last, TIMEOUT).unwrap();
-    assert!(INCIDENTS.lock().contains(&Incident::Overlap));
+    assert!(std::mem::take(&mut *INCIDENTS.lock()).contains(&Incident::Overlap));
 }
 
 #[tokio::test(flavor = "multi_thread")]

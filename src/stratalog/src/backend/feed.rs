@@ -6,7 +6,8 @@ use std::sync::{Arc, Weak};
 
 use super::combiner::Combiner;
 use super::{
-    Backend, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Save, Saved, StatusCache, answer_all,
+    Backend, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Save, SaveReport, Saved, StatusCache,
+    answer_all,
 };
 use crate::hub::{BatchLimits, Feed, FeedReader};
 use crate::log::metadata::claims::{Claims, CursorStore};
@@ -129,7 +130,7 @@ impl Feed for CachedFeed {
         Ok(self.reads.call(PageRequest { after: seq_id, ..PageRequest::status(stream) })?.map(drop)?)
     }
 
-    fn save(&self, save: Save) -> Result<Result<LogOffset>> {
+    fn save(&self, save: Save) -> Result<SaveReport> {
         match self.request(save.stream, || self.saves.call(save.clone()))? {
             Saved::Locked => {
                 answer_all(&[save], |list| self.backend.save_many(list, true))?.remove(0).into_result()

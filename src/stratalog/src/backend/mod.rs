@@ -31,7 +31,7 @@ pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 pub use crate::log::metadata::cursors::log_wide_cursor_error;
 use crate::log::stats::CompactReport;
-pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, Saved};
+pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, SaveReport, Saved};
 use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,

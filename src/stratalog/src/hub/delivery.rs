@@ -19,6 +19,7 @@ use crate::error::{Error, ErrorKind};
 use crate::ids::SeqId;
 use crate::log::Record;
 use crate::log::deferred::{drop_catching_panic, in_waker};
+use crate::log::metadata::claims::ClaimedCursor;
 use crate::sync::atomic::Ordering;
 use crate::sync::{Instant, thread_local};
 
@@ -105,7 +106,7 @@ fn take_turn(
         let deliver = || subscription.interrupt.scope(|| deliver_batches(state, subscription, task, target));
         catch_unwind(AssertUnwindSafe(deliver)).unwrap_or_else(report_panic)
     });
-    let save = || subscription.interrupt.for_save().scope(|| save_cursor(state, subscription, task));
+    let save = || subscription.interrupt.with_grace().scope(|| save_cursor(state, subscription, task));
     match catch_unwind(AssertUnwindSafe(save)).map_err(report_panic).flatten() {
         Ok(()) => outcome,
         Err(failure) => {
@@ -162,7 +163,15 @@ fn deliver_batches(
         if subscription.is_cancelled() {
             return Outcome::Terminated(Termination::Closed);
         }
-        let (count, last) = match invoke_callback(subscription, task, records) {
+        if has_delivered {
+            subscription.set_save_deferred(true);
+            state.scheduler().notify_position_waiters();
+        }
+        let result = invoke_callback(feed, subscription, task, records);
+        if has_delivered {
+            subscription.set_save_deferred(false);
+        }
+        let (count, last) = match result {
             Ok(consumed) => consumed,
             Err(Outcome::Rejected(_)) if task.dead_letter.is_some() && records.len() > 1 => {
                 task.limits.records = records.len() / 2;
@@ -260,10 +269,14 @@ fn start_linger(
 
 /// Invokes the callback. Returns the number of records it consumed and the last of them.
 fn invoke_callback<'a>(
+    feed: &dyn Feed,
     subscription: &Subscription,
     task: &mut Task,
     records: &'a [Record],
 ) -> Result<(usize, &'a Record), Outcome> {
+    // The callback may advance the cursor too, which must not undo a rollback.
+    let cursor = subscription.cursor().map(|name| ClaimedCursor::new(feed, subscription.stream, name));
+    let _lease = cursor.map(|cursor| cursor.lease(subscription.generation()));
     let is_last_attempt = subscription.options.retry.is_exhausted(task.attempts.saturating_add(1));
     let result = match call_user_code("the callback", || (task.consume)(records)) {
         Err(Outcome::Failed(_, message)) if is_last_attempt => Err(Outcome::Rejected(message)),
@@ -370,13 +383,18 @@ fn save_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -
     let describe =
         |error: Error| format!("failed to advance cursor {name:?}: {}", error.named(&subscription.name));
     let result = feed.save(save);
-    if matches!(result, Err(Error::CursorDirection { .. })) {
+    let is_overtaken = match &result {
+        // A thread that waits or closes the log may have saved this position during the turn's last callback.
+        Ok(report) => report.is_repeated && task.retry_end.is_none() && !subscription.is_cancelled(),
+        Err(error) => matches!(error, Error::CursorDirection { .. }),
+    };
+    if is_overtaken {
         subscription.report_overlap();
     }
     match result.map_err(|error| subscription.incarnation.explain(feed.as_ref(), error)) {
-        Ok(purged) => {
+        Ok(report) => {
             if let Some(purges) = &mut task.purges {
-                purges.after_advance(subscription, purged);
+                purges.after_advance(subscription, report.purged);
             }
         }
         Err(error) if is_displacement(subscription, &error) => return Err(displace(subscription)),

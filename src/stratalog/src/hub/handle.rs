@@ -20,7 +20,7 @@ use crate::sync::atomic::Ordering;
 /// must therefore not be waiting for the dropping thread. A callback may drop any subscription of its own log,
 /// because a drop that would deadlock there only prevents further calls.
 ///
-/// The drop also waits for the cursor to be saved. If a remote log does not respond within three seconds, the
+/// The drop also waits for the cursor to be saved. If a remote log does not respond within a few seconds, the
 /// subscription logs that and ends anyway.
 #[must_use = "dropping a `Subscription` ends it; keep it, or call `detach`"]
 pub struct Subscription {
@@ -55,7 +55,8 @@ impl Subscription {
     /// Blocks until the subscription has consumed its records through `seq_id`.
     ///
     /// Those records are delivered without [lingering](SubscribeOptions::linger). If the subscription advances
-    /// a cursor, this also waits for that, so the records can then be purged.
+    /// a cursor, this also waits for that, so the records can then be purged. If a later batch's callback is running,
+    /// this thread saves the cursor, which can exceed the timeout by a sync, or by a few seconds during an outage.
     ///
     /// # Errors
     /// Returns [`TimedOut`](crate::Error::TimedOut) if the timeout expires first.

@@ -33,9 +33,9 @@ impl Interrupt {
         Interrupt { condition: Arc::new(condition), grace: Duration::ZERO }
     }
 
-    /// Returns an interrupt with the same condition, which leaves a request three more seconds to save a cursor.
+    /// Returns an interrupt with the same condition, which leaves a request three more seconds, as to save a cursor.
     #[must_use]
-    pub fn for_save(&self) -> Self {
+    pub fn with_grace(&self) -> Self {
         Interrupt { grace: SAVE_GRACE, ..self.clone() }
     }
 

@@ -251,6 +251,8 @@ struct Progress {
     log_offset: Option<LogOffset>,
     /// The last consumed record, if the subscription has yet to store it in its cursor.
     unsaved: Option<SeqId>,
+    /// Whether that save is waiting for the callback of a later batch, and no waiter has taken it over.
+    is_save_deferred: bool,
     delivered: u64,
     failures: u64,
     consecutive_failures: u32,
@@ -348,9 +350,29 @@ impl Subscription {
 
     /// Returns the save that stores that position.
     pub(super) fn pending_save(&self) -> Option<Save> {
-        let seq_id = self.unsaved()?;
+        self.save_of(self.unsaved()?)
+    }
+
+    fn save_of(&self, seq_id: SeqId) -> Option<Save> {
         let advance = Advance { cursor: self.cursor()?.to_owned(), seq_id, generation: self.generation() };
         Some(Save { stream: self.stream, advance: Some(advance), purge: self.options.purge })
+    }
+
+    pub(super) fn set_save_deferred(&self, is_deferred: bool) {
+        self.progress.lock().is_save_deferred = is_deferred;
+    }
+
+    /// Lets a thread that waits for `seq_id` take over its save from a turn whose callback is running.
+    pub(super) fn take_deferred_save(&self, seq_id: SeqId) -> Option<Save> {
+        let mut progress = self.progress.lock();
+        let unsaved = progress.unsaved.filter(|unsaved| *unsaved >= seq_id && progress.is_save_deferred)?;
+        progress.is_save_deferred = false;
+        self.save_of(unsaved)
+    }
+
+    /// Records that such a thread has stored `seq_id` in the cursor.
+    pub(super) fn mark_stored_through(&self, seq_id: SeqId) {
+        self.first_unstored.fetch_max(seq_id.next().0, Ordering::SeqCst);
     }
 
     /// Returns whether the records through `seq_id` have been consumed, and stored in the cursor if there is one.
@@ -502,12 +524,12 @@ impl Subscription {
         }
     }
 
-    /// Reports that the cursor has passed records that this subscription has not consumed.
+    /// Reports that the cursor has reached a position that this subscription has not saved.
     pub(super) fn report_overlap(&self) {
         if let Some(name) = self.cursor() {
             let message = format!(
-                "someone else has advanced cursor {name:?}; if two consumers are using it, stop one, because records \
-                 can arrive twice and out of order"
+                "cursor {name:?} was advanced by someone else, or by a request whose response was lost; if two \
+                 consumers are using it, stop one, because records can arrive twice and out of order"
             );
             self.reporter.report(Incident::Overlap, &self.id, &self.name, &message);
         }

@@ -1072,6 +1072,7 @@ declare
     previous bigint := previous_seq_at(target, seq);
     upto bigint;
     purged bigint;
+    success status;
     results outcome[];
 begin
     if previous < seq then
@@ -1085,20 +1086,21 @@ begin
     elsif not try_lock_for_save(target, cursor_name, expected, upto, purge) then
         return result('locked');
     end if;
+    select purged_offset, case when log_offset = upto then 'repeated'::status else 'done' end into purged, success
+    from collections left join cursors on collection = id and cursors.name = cursor_name where id = target;
     if cursor_name is not null then
         results := move_cursor(target, cursor_name, expected, upto);
         if results[1].status <> 'done' then
             return results;
         end if;
     end if;
-    select purged_offset into purged from collections where id = target;
     if not purge then
-        return result('done', purged);
+        return result(success, purged);
     end if;
     upto := (purge_collection(target, null)).results[1].log_offset;
     -- A few records are not worth another transaction, but producers must not wait for the deletion of many.
     if upto - purged not between 1 and 32 then
-        return result('done', upto, upto - purged);
+        return result(success, upto, upto - purged);
     end if;
     with deleted as (
         delete from batches where collection = target and first_offset = any(array(
@@ -1109,7 +1111,7 @@ begin
         returning octet_length(records) as size
     )
     update collections set stored_bytes = stored_bytes - (select coalesce(sum(size), 0) from deleted) where id = target;
-    return result('done', upto);
+    return result(success, upto);
 end $$;
 
 

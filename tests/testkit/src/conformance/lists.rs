@@ -1,6 +1,6 @@
 //! The reads and saves that serve many collections at once.
 
-use stratalog::backend::{Advance, PageLimits, PageRequest, Save, Saved};
+use stratalog::backend::{Advance, PageLimits, PageRequest, Save, SaveReport, Saved};
 use stratalog::ingest::{Error, Result};
 use stratalog::{Error as LogError, LogOffset, SeqId};
 
@@ -87,7 +87,7 @@ pub(super) fn each_save_of_a_list_has_its_own_result(ingest: &Client) -> TestRes
                 Saved::Refused(LogError::CursorDirection { .. }),
                 Saved::Refused(LogError::Diverged { .. }),
                 Saved::Refused(LogError::OutOfRange { .. }),
-                Saved::Done(Ok(LogOffset(2))),
+                Saved::Done(SaveReport { purged: Ok(LogOffset(2)), .. }),
             ]
         );
         assert!(is_expected, "{results:?}");
@@ -108,5 +108,13 @@ pub(super) fn list_of_saves_purges_to_its_slowest_cursor(ingest: &Client) -> Tes
         )?;
         assert_eq!(ingest.collection(collection(1)).log_offsets()?.start, LogOffset(slow as u64 + 1));
     }
+    let saves = [save(ingest, 1, "slow", seq_ids[5])?, save(ingest, 1, "fast", seq_ids[6])?];
+    assert!(matches!(
+        save_all(ingest, &saves)?[..],
+        [
+            Saved::Done(SaveReport { is_repeated: false, .. }),
+            Saved::Done(SaveReport { is_repeated: true, .. })
+        ]
+    ));
     Ok(())
 }

@@ -326,6 +326,7 @@ cases! { $
         wait_for_a_batch_of_a_turn_includes_its_save
         rollback_in_a_turn_is_replayed
         callback_can_save_each_batch_of_a_turn
+        save_by_a_callback_does_not_undo_a_rollback
     }
     lists {
         each_read_of_a_list_has_its_own_result

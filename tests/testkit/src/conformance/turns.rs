@@ -3,8 +3,10 @@
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use stratalog::ingest::Error;
 use stratalog::{
-    ConsumeError, Delivery, LogOffset, PermanentError, SeqId, Start, SubscribeOptions, SubscriptionState,
+    ConsumeError, Delivery, Error as LogError, LogOffset, PermanentError, SeqId, Start, SubscribeOptions,
+    SubscriptionState,
 };
 
 use super::support::*;
@@ -119,11 +121,12 @@ pub(super) fn wait_for_a_batch_of_a_turn_includes_its_save(ingest: &Client) -> T
     let mut subscriber =
         interfere(ingest, 1, one_by_one().delivery(Delivery::Threaded), move || Ok(released.recv()?))?;
     subscriber.take(MIDDLE as usize - 1)?;
-    let is_saved = || ingest.cursor(1, "c").unwrap().is_some_and(|(seq_id, _)| seq_id >= seq_ids[1]);
-    assert!(ingest.wait_for(&subscriber.id, seq_ids[1], Duration::ZERO).is_err() || is_saved());
+    // The turn cannot end before the callback has been released.
+    let result = ingest.wait_for(&subscriber.id, seq_ids[1], ingest.timeout);
+    let cursor = ingest.cursor(1, "c");
     release.send(())?;
-    ingest.wait_for(&subscriber.id, seq_ids[1], ingest.timeout)?;
-    assert!(is_saved());
+    result?;
+    assert!(cursor?.is_some_and(|(seq_id, _)| (seq_ids[1]..seq_ids[MIDDLE as usize]).contains(&seq_id)));
     Ok(())
 }
 
@@ -157,5 +160,18 @@ pub(super) fn callback_can_save_each_batch_of_a_turn(ingest: &Client) -> TestRes
     all.wait_for(collection(1), seq_ids[RECORDS as usize], ingest.timeout)?;
     assert_eq!(Vec::from_iter(rx.try_iter()), Vec::from_iter(1..=RECORDS));
     assert!(ingest.collection(collection(1)).log_offsets()?.is_empty());
+    Ok(())
+}
+
+pub(super) fn save_by_a_callback_does_not_undo_a_rollback(ingest: &Client) -> TestResult {
+    let seq_ids = ingest.fill(1, RECORDS)?;
+    let notes = ingest.collection(collection(1));
+    let (tx, rx) = mpsc::channel();
+    let _subscriber = interfere(ingest, 1, one_by_one().purge(false), move || {
+        notes.cursor("c").rollback(SeqId(0))?;
+        notes.cursor("c").open()?;
+        Ok(tx.send(notes.cursor("c").advance(seq_ids[MIDDLE as usize]))?)
+    })?;
+    assert_err!(rx.recv_timeout(ingest.timeout).unwrap(), Error::Log(LogError::CursorReset { .. }));
     Ok(())
 }

@@ -80,17 +80,14 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         return Err(CliError::new(Exit::Usage, format!("--to {to} is before --from {from}"))
             .help("--from is the first SeqId and --to is the last"));
     }
+    let target = args.log.target();
+    let log = if args.cursor.is_some() { target.open_writable()? } else { target.open_confirmed()? };
+    // Until now there was nothing to save, so a signal could end the wait for the service by ending the process.
     let stop = StopSignal::install()?;
-    if args.cursor.is_none() {
-        let log = args.log.target().open_confirmed()?;
-        stop.interrupt().scope(|| subscribe(args, &log, &stop, out))?;
-    } else {
-        let log = args.log.target().open_writable()?;
-        let result = stop.interrupt().scope(|| subscribe(args, &log, &stop, out));
-        let close_result = log.close();
-        result?;
-        close_result?;
-    }
+    let result = stop.interrupt().scope(|| subscribe(args, &log, &stop, out));
+    let close_result = if args.cursor.is_some() { log.close() } else { Ok(()) };
+    result?;
+    close_result?;
     Ok(Exit::Success)
 }
 
@@ -265,7 +262,7 @@ impl Subscriber<'_> {
     fn save_cursor(&mut self) -> Result<(), CliError> {
         if let (Some(name), Some(last)) = (&self.args.cursor, self.unsaved.take()) {
             let cursor = self.log.collection(self.stream).cursor(name);
-            self.stop.interrupt().for_save().scope(|| cursor.advance(last)).inspect_err(|_| {
+            self.stop.interrupt().with_grace().scope(|| cursor.advance(last)).inspect_err(|_| {
                 output::note(format_args!("cursor {name:?} was not advanced to SeqId {last}"));
             })?;
         }

@@ -105,6 +105,13 @@ impl<'a> ClaimedCursor<'a> {
         lease
     }
 
+    /// Returns another lease for a consumer that has claimed the cursor under `generation`.
+    pub(crate) fn lease(&self, generation: u64) -> Lease {
+        let lease = Lease::new(generation);
+        self.edit(|slot| slot.iter_mut().for_each(|claim| claim.leases.push(Arc::downgrade(&lease))));
+        lease
+    }
+
     pub(crate) fn advance(&self, seq_id: SeqId) -> Result<Cursor> {
         for _ in 0..MAX_ATTEMPTS {
             if let Some(cursor) = self.try_advance(seq_id, self.condition()?)? {

@@ -93,8 +93,8 @@ pub struct Advance {
 /// The result of a [`Save`].
 #[derive(Debug, Clone)]
 pub enum Saved {
-    /// The cursor is saved. This holds the stream's last purged log offset, or the reason why the purge has failed.
-    Done(Result<LogOffset>),
+    /// The cursor is saved.
+    Done(SaveReport),
     /// The advance was refused, and nothing has changed.
     Refused(Error),
     /// Someone else holds a lock on the stream, and nothing has changed.
@@ -102,14 +102,23 @@ pub enum Saved {
 }
 
 impl Saved {
-    /// Returns the result of the advance, which holds that of the purge. The save must have waited for its locks.
-    pub(crate) fn into_result(self) -> Result<Result<LogOffset>> {
+    /// Returns the result of the advance. The save must have waited for its locks.
+    pub(crate) fn into_result(self) -> Result<SaveReport> {
         match self {
-            Saved::Done(purged) => Ok(purged),
+            Saved::Done(report) => Ok(report),
             Saved::Refused(error) => Err(error),
             Saved::Locked => Err(Error::Internal("a save did not wait for its lock")),
         }
     }
+}
+
+/// The details of a successful [`Save`].
+#[derive(Debug, Clone)]
+pub struct SaveReport {
+    /// The stream's last purged log offset, or the reason why the purge has failed.
+    pub purged: Result<LogOffset>,
+    /// Whether the cursor was at the requested position already.
+    pub is_repeated: bool,
 }
 
 /// Assigns generations, and holds those of the cursors that do not exist.
