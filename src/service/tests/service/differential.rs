@@ -442,6 +442,38 @@ impl<'a> Call<'a> {
                 outcomes.join("; ")
             }
             "Read" => reply!(self.ingest.read(self.read_request())),
+            "ReadMany" => {
+                // A backend may end a page after any record.
+                let requests = Vec::from_iter((0..=count).map(|_| PageRequest {
+                    collection: collection.clone(),
+                    after_seq_id: self.seq_id(),
+                    max_records: self.rng.u32(..2),
+                    max_bytes: 1 << 20,
+                    cursor: Some(self.cursor()),
+                }));
+                let mut reply =
+                    send!(self.ingest.read_many(ReadManyRequest { requests, ..Default::default() }));
+                let failures =
+                    reply.pages.iter_mut().map(|page| Some(describe_error(&page.failure.take()?.into())));
+                describe((Vec::from_iter(failures), reply))
+            }
+            "SaveCursors" => {
+                let cursor = self.cursor_request();
+                let advance =
+                    Advance { cursor: cursor.name, seq_id: cursor.seq_id, generation: cursor.generation };
+                let saves = vec![Save {
+                    collection,
+                    advance: (count > 0).then_some(advance),
+                    purge: self.rng.bool(),
+                }];
+                let saved = send!(self.ingest.save_cursors(SaveCursorsRequest { saves, may_wait: true }))
+                    .results
+                    .remove(0);
+                match saved.outcome.unwrap() {
+                    saved::Outcome::Refusal(failure) => describe_error(&failure.into()),
+                    outcome => describe((outcome, saved.is_repeated)),
+                }
+            }
             "Subscribe" => {
                 let request = self.read_request();
                 let page = self.ingest.read(request.clone()).await;

@@ -85,9 +85,7 @@ fn run_session(log: &Log, rng: &mut Rng) -> Session {
     }
     let newest = log.committed().0;
     let explicit_start = (rng.u64(..3) != 0).then(|| newest - rng.u64(..newest.min(500) + 1));
-    if let Some(start) = explicit_start {
-        options = options.start(Start::After(SeqId(start)));
-    }
+    options = options.start(explicit_start.map_or(Start::Now, |start| Start::After(SeqId(start))));
     let end = (rng.u64(..3) == 0).then(|| newest + 1 + rng.u64(..2_000));
     if let Some(end) = end {
         options = options.end(SeqId(end));
