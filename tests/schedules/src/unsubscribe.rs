@@ -173,7 +173,7 @@ fn unsubscribe_saves_exactly_what_was_consumed() {
         });
         spawn_producer(&log, 1, 1).join().unwrap();
         drop(subscription.unwrap());
-        let saved = stream.cursor("c").get().unwrap().unwrap();
+        let saved = stream.cursor("c").get().unwrap();
         assert_eq!(saved.seq_id, SeqId(consumed.load(Ordering::SeqCst)));
         log.close().unwrap();
     });
@@ -196,7 +196,7 @@ fn wait_does_not_depend_on_a_later_callback() {
             Ok(())
         });
         subscription.as_ref().unwrap().wait_for(first, None).unwrap();
-        assert_eq!(stream.cursor("c").get().unwrap().unwrap().seq_id, first);
+        assert_eq!(stream.cursor("c").get().unwrap().seq_id, first);
         drop(closed);
         log.close().unwrap();
     });
