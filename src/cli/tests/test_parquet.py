@@ -341,10 +341,14 @@ def test_export_fails_if_the_last_commit_stays_hidden():
 
 def test_export_with_a_gap_keeps_its_file_but_fails():
     ingest({"id": ["first", "<lost>", "last"]}, "--batch 1")
+    run("export log -o complete.parquet")
     for segment in Path("log").glob("*.segment"):
         segment.write_bytes(segment.read_bytes().replace(b"<lost>", b"<LOST>"))
     run("repair log --to repaired")
-    assert "out.parquet is incomplete" in run("export repaired -o out.parquet", 1)
+    assert "was not replaced" in run("export repaired -o complete.parquet --force", 1)
+    assert pq.read_metadata("complete.parquet").num_rows == 3
+    message = run("export repaired -o out.parquet", 1)
+    assert "out.parquet is incomplete" in message and "--force" not in message
     assert pq.read_table("out.parquet")["id"].to_pylist() == ["first", "last"]
 
 

@@ -26,7 +26,7 @@ pub(crate) struct Args {
     /// Only this collection, by name or UUID
     #[arg(long, value_name = "NAME", value_parser = parse::collection)]
     collection: Option<StreamName>,
-    /// Replace the file if it exists
+    /// Replace the file if it exists, unless the new one would be incomplete
     #[arg(long)]
     force: bool,
 }
@@ -91,7 +91,8 @@ mod enabled {
                 return Err(refuse("is not a regular file").help("give the name of a new file"));
             }
             if !args.force {
-                return Err(refuse("already exists").help("pass --force to replace it"));
+                return Err(refuse("already exists")
+                    .help("give the name of a new file, or pass --force to discard this one"));
             }
         }
         let log = args.log.target().open_read_only()?;
@@ -107,19 +108,24 @@ mod enabled {
             .prefix(".stratalog-export-")
             .make_in(dir, |path| File::create_new(path))
             .map_err(CliError::io("create", path))?;
-        if let Some(existing) = existing {
+        if let Some(existing) = &existing {
             file.as_file().set_permissions(existing.permissions()).map_err(CliError::io("create", path))?;
         }
         let (records, has_gaps) = write_records(args, &log, file.as_file(), &stop)?;
+        if has_gaps && existing.is_some() {
+            let message = format!("{} was not replaced, because records were lost or purged", path.display());
+            return Err(CliError::failed(message)
+                .help("that file may hold the only copy of them; export the other records to a new file"));
+        }
         file.as_file().sync_all().map_err(CliError::io("sync", path))?;
         let bytes = file.as_file().metadata().map_err(CliError::io("read", path))?.len();
-        let result = if args.force { file.persist(path) } else { file.persist_noclobber(path) };
+        let result = if args.force && !has_gaps { file.persist(path) } else { file.persist_noclobber(path) };
         result.map_err(|error| CliError::io("create", path)(error.error))?;
         log_directory::sync_parent_dir(path).map_err(CliError::io("sync", dir))?;
         if has_gaps {
             let message = format!("{} is incomplete, because records were lost or purged", path.display());
             return Err(CliError::failed(message).help(format!(
-                "it contains the other {}; if a purge overtook the export, run it again with --force",
+                "it contains the other {}; keep it, because some of them may since have been purged from the log",
                 quantity(records, "record")
             )));
         }
