@@ -3,44 +3,25 @@
 //! An iterator is not told when its loop is left. Its cursor is therefore also saved when it is dropped, when its log is
 //! closed, and before another consumer of the same log handle starts.
 
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use stratalog::backend::Interrupt;
+use pyo3::PyResult;
+use stratalog::backend::{Interrupt, MAX_TURN};
 use stratalog::ingest::{self, CollectionCursor, Error};
 use stratalog::{Error as LogError, Incident, SeqId, StreamId, StreamName};
 
 use crate::callback;
+use crate::pool::Pool;
 
-/// How long an iterator that is behind returns batches before it saves its cursor.
-const MAX_TURN: Duration = Duration::from_millis(100);
-
-/// How long the last saves of a handle's iterators may go unanswered. Later ones get only a brief attempt.
-const GRACE: Duration = Duration::from_secs(3);
-/// During this part of such a silence, no last save is attempted. Afterwards, the grace period starts again.
-const PAUSE: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(7);
-
-/// Measures how long the last saves of a handle's iterators have gone unanswered.
-///
-/// An event loop drops its iterators one after another, so each cannot have a grace period of its own.
-#[derive(Default)]
-struct Silence(Mutex<Option<Instant>>);
-
-impl Silence {
-    /// Returns the length of the silence, which starts now if there is none.
-    fn measure(&self) -> Duration {
-        let mut start = lock(&self.0);
-        start.take_if(|start| start.elapsed() >= PAUSE.end);
-        start.get_or_insert_with(Instant::now).elapsed()
-    }
-
-    fn end(&self) {
-        *lock(&self.0) = None;
-    }
-}
+/// The number of last saves that a handle sends to a service at once.
+const MAX_SAVE_THREADS: usize = 64;
+/// How long last saves may go unanswered before releasing an iterator stops waiting for them. This is shorter than
+/// [`Interrupt::SAVE_GRACE`], so that iterators that are released one after another wait only once in an outage.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The progress of an iterator that advances a cursor.
 pub(crate) struct Follower {
@@ -49,7 +30,6 @@ pub(crate) struct Follower {
     /// This is locked during a save.
     turn: Mutex<Turn>,
     is_stopping: Arc<AtomicBool>,
-    silence: Arc<Silence>,
 }
 
 struct Turn {
@@ -67,7 +47,7 @@ impl Follower {
         drop(turn);
         // A cancelled call can get here after the iterator was dropped.
         if self.is_stopping.load(Ordering::SeqCst) {
-            self.stop();
+            self.save_last(|| false);
         }
         if is_due { self.save() } else { Ok(()) }
     }
@@ -79,14 +59,9 @@ impl Follower {
 
     fn save_turn(&self, turn: &mut Turn) -> ingest::Result<()> {
         let Some(seq_id) = turn.unsaved else { return Ok(()) };
-        let (is_stopping, silence) = (Arc::clone(&self.is_stopping), Arc::clone(&self.silence));
-        let interrupt =
-            Interrupt::when(move || is_stopping.load(Ordering::SeqCst) && silence.measure() >= GRACE);
-        let result = interrupt.scope(|| self.cursor.advance(seq_id));
-        if !matches!(result, Err(Error::Unreachable { .. } | Error::OutcomeUnknown { .. })) {
-            self.silence.end();
-        }
-        match result {
+        let is_stopping = Arc::clone(&self.is_stopping);
+        let interrupt = Interrupt::when(move || is_stopping.load(Ordering::SeqCst)).with_grace();
+        match interrupt.scope(|| self.cursor.advance(seq_id)) {
             // Someone else may have advanced the cursor further.
             Ok(_) | Err(Error::Log(LogError::CursorDirection { .. })) => {}
             Err(error) => return Err(error),
@@ -95,20 +70,27 @@ impl Follower {
         Ok(())
     }
 
-    /// Saves the cursor for the last time, without waiting out an outage. A failure is logged.
-    pub(crate) fn stop(&self) {
+    /// Keeps saves from waiting out an outage from now on. Returns whether a last save may be needed.
+    fn begin_stop(&self) -> bool {
         self.is_stopping.store(true, Ordering::SeqCst);
+        !self.turn.try_lock().is_ok_and(|turn| turn.unsaved.is_none())
+    }
+
+    /// Saves the cursor for the last time unless that `is_too_late`, and logs a failure. Returns whether it saved.
+    fn save_last(&self, is_too_late: impl FnOnce() -> bool) -> bool {
         let mut turn = lock(&self.turn);
-        let Some(seq_id) = turn.unsaved else { return };
-        let result = (!PAUSE.contains(&self.silence.measure())).then(|| self.save_turn(&mut turn));
+        let Some(seq_id) = turn.unsaved else { return false };
+        let result = (!is_too_late()).then(|| self.save_turn(&mut turn));
         turn.unsaved = None;
         drop(turn);
         match result {
+            Some(Ok(())) => return true,
             // The position may have been reset on purpose.
-            Some(Ok(()) | Err(Error::Log(LogError::CursorReset { .. }))) => {}
+            Some(Err(Error::Log(LogError::CursorReset { .. }))) => {}
             Some(Err(error)) => self.report_unsaved(seq_id, error),
             None => self.report_unsaved(seq_id, "the log does not respond"),
         }
+        false
     }
 
     fn report_unsaved(&self, seq_id: SeqId, reason: impl Display) {
@@ -120,23 +102,32 @@ impl Follower {
     }
 }
 
-/// The followers of one log handle. The caller of a method that saves must not hold the GIL.
-#[derive(Default)]
+/// The followers of one log handle. The caller of a method that saves must not hold the GIL, nor may whoever drops this.
 pub(crate) struct Followers {
-    all: Mutex<Vec<(StreamId, Weak<Follower>)>>,
-    silence: Arc<Silence>,
+    by_stream: Mutex<HashMap<StreamId, Vec<Weak<Follower>>>>,
+    /// A local log has no outages, so its last saves run on the caller's thread.
+    remote_saves: Option<Arc<LastSaves>>,
 }
 
 impl Followers {
+    pub(crate) fn new(is_remote: bool) -> PyResult<Self> {
+        Ok(Followers {
+            by_stream: Mutex::default(),
+            remote_saves: is_remote.then(LastSaves::new).transpose()?,
+        })
+    }
+
     pub(crate) fn add(&self, stream: StreamName, cursor: CollectionCursor) -> Arc<Follower> {
         let turn = Mutex::new(Turn { start: Instant::now(), unsaved: None });
-        let silence = Arc::clone(&self.silence);
-        let follower = Arc::new(Follower { stream, cursor, turn, is_stopping: Arc::default(), silence });
-        let mut followers = lock(&self.all);
-        if followers.len() == followers.capacity() {
-            followers.retain(|(_, follower)| follower.strong_count() > 0);
+        let follower = Arc::new(Follower { stream, cursor, turn, is_stopping: Arc::default() });
+        let is_alive = |follower: &Weak<Follower>| follower.strong_count() > 0;
+        let mut by_stream = lock(&self.by_stream);
+        if by_stream.len() == by_stream.capacity() {
+            by_stream.retain(|_, followers| followers.iter().any(is_alive));
         }
-        followers.push((follower.stream.id(), Arc::downgrade(&follower)));
+        let followers = by_stream.entry(follower.stream.id()).or_default();
+        followers.retain(is_alive);
+        followers.push(Arc::downgrade(&follower));
         follower
     }
 
@@ -147,14 +138,117 @@ impl Followers {
         }
     }
 
-    pub(crate) fn stop(&self) {
-        self.find(None).iter().for_each(|follower| follower.stop());
+    /// Makes a follower's last save, and keeps `lease` until that has ended.
+    ///
+    /// If the service is not answering, this returns early, and the save continues in the background.
+    pub(crate) fn stop(&self, follower: &Arc<Follower>, lease: impl Send + 'static) {
+        if follower.begin_stop() {
+            self.start_last_save(Arc::clone(follower), lease);
+            self.wait(PATIENCE);
+        }
+    }
+
+    /// Makes the last saves of all followers, and waits until each has succeeded or been given up.
+    pub(crate) fn stop_all(&self) {
+        for follower in self.find(None) {
+            if follower.begin_stop() {
+                self.start_last_save(follower, ());
+            }
+        }
+        self.wait(Duration::MAX);
+    }
+
+    fn start_last_save(&self, follower: Arc<Follower>, lease: impl Send + 'static) {
+        match &self.remote_saves {
+            Some(saves) => saves.start(follower, lease),
+            None => _ = follower.save_last(|| false),
+        }
+    }
+
+    fn wait(&self, patience: Duration) {
+        if let Some(saves) = &self.remote_saves {
+            saves.wait(patience);
+        }
     }
 
     fn find(&self, stream: Option<StreamId>) -> Vec<Arc<Follower>> {
-        let followers = lock(&self.all);
-        let wanted = followers.iter().filter(|(id, _)| stream.is_none_or(|stream| stream == *id));
-        wanted.filter_map(|(_, follower)| follower.upgrade()).collect()
+        let by_stream = lock(&self.by_stream);
+        match stream {
+            Some(stream) => by_stream.get(&stream).into_iter().flatten().filter_map(Weak::upgrade).collect(),
+            None => by_stream.values().flatten().filter_map(Weak::upgrade).collect(),
+        }
+    }
+}
+
+impl Drop for Followers {
+    fn drop(&mut self) {
+        self.wait(Duration::MAX);
+    }
+}
+
+/// Runs last saves concurrently, so that each has a full grace period although an outage delays their owner only once.
+struct LastSaves {
+    pool: Pool,
+    progress: Mutex<Progress>,
+    ended: Condvar,
+}
+
+struct Progress {
+    /// The saves that are queued or running, by number.
+    unfinished: BTreeSet<u64>,
+    next_number: u64,
+    /// When a save last succeeded, or started while no other was unfinished.
+    silent_since: Instant,
+}
+
+impl LastSaves {
+    fn new() -> PyResult<Arc<Self>> {
+        let progress = Mutex::new(Progress {
+            unfinished: BTreeSet::new(),
+            next_number: 0,
+            silent_since: Instant::now(),
+        });
+        Ok(Arc::new(LastSaves { pool: Pool::new(MAX_SAVE_THREADS)?, progress, ended: Condvar::new() }))
+    }
+
+    fn start(self: &Arc<Self>, follower: Arc<Follower>, lease: impl Send + 'static) {
+        let started = Instant::now();
+        let mut progress = lock(&self.progress);
+        if progress.unfinished.is_empty() {
+            progress.silent_since = started;
+        }
+        let number = progress.next_number;
+        progress.next_number += 1;
+        progress.unfinished.insert(number);
+        drop(progress);
+
+        let saves = Arc::clone(self);
+        self.pool.spawn(move || {
+            // A save has used up its grace period if it has waited that long behind others that went unanswered.
+            let is_too_late =
+                || started.max(lock(&saves.progress).silent_since).elapsed() >= Interrupt::SAVE_GRACE;
+            let is_saved = follower.save_last(is_too_late);
+            // Whoever waits may go on to roll the cursor back and open it again, which an old lease would prevent.
+            drop((follower, lease));
+            let mut progress = lock(&saves.progress);
+            progress.unfinished.remove(&number);
+            if is_saved {
+                progress.silent_since = Instant::now();
+            }
+            saves.ended.notify_all();
+        });
+    }
+
+    /// Blocks until the saves that have been started so far have ended, or none has succeeded for `patience`.
+    fn wait(&self, patience: Duration) {
+        let mut progress = lock(&self.progress);
+        let end = progress.next_number;
+        while progress.unfinished.first().is_some_and(|oldest| *oldest < end)
+            && let Some(remaining) = patience.checked_sub(progress.silent_since.elapsed())
+        {
+            (progress, _) =
+                self.ended.wait_timeout(progress, remaining).unwrap_or_else(PoisonError::into_inner);
+        }
     }
 }
 

@@ -36,10 +36,11 @@ pub(crate) struct Handle {
 impl Handle {
     pub(crate) fn new(ingest: Ingest) -> PyResult<Arc<Self>> {
         let reads = Pool::new(MAX_READ_THREADS)?;
+        let followers = Followers::new(ingest.log().is_none())?;
         Ok(Arc::new(Handle {
             ingest,
             reads,
-            followers: Followers::default(),
+            followers,
             inline: Mutex::default(),
             subscriptions: Mutex::default(),
         }))

@@ -30,14 +30,14 @@ struct Reader {
 impl Reader {
     fn stop(&self) {
         if let Some(follower) = &self.follower {
-            follower.stop();
+            // The reader's lease keeps the save from undoing a rollback.
+            self.handle.followers.stop(follower, Arc::clone(&self.state));
         }
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        // This precedes the drop of `state`, whose lease keeps the save from undoing a rollback.
         self.stop();
     }
 }
@@ -199,7 +199,7 @@ impl Pull {
         handle.run(py, move |_| state.try_next())?
     }
 
-    /// Saves the cursor as dropping the reader would, and blocks until then.
+    /// Saves the cursor as dropping the reader would.
     fn stop(&self, py: Python<'_>) -> PyResult<()> {
         let reader = self.0.get()?;
         py.detach(|| reader.stop());

@@ -408,7 +408,7 @@ impl Store {
     fn close(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let handle = Arc::clone(self.handle()?);
         let close = move || {
-            handle.followers.stop();
+            handle.followers.stop_all();
             let result = handle.ingest.close();
             handle.release_subscriptions();
             result

@@ -35,6 +35,13 @@ def files_containing(directory: Path, text: bytes) -> list[Path]:
 @contextmanager
 def service(log: Path | str, listen: str = "127.0.0.1:0") -> Iterator[str]:
     """Run ``stratalogd`` on a directory or a PostgreSQL URL for the duration of the block, and yield its URL."""
+    with service_process(log, listen) as (address, _):
+        yield address
+
+
+@contextmanager
+def service_process(log: Path | str, listen: str = "127.0.0.1:0") -> Iterator[tuple[str, subprocess.Popen[str]]]:
+    """Like ``service``, but also yield the process."""
     if "STRATALOGD" not in os.environ:
         pytest.skip("set STRATALOGD to the path of the stratalogd binary")
     storage = ["--dir", str(log)] if isinstance(log, Path) else ["--backend", log, "--allow-single-node"]
@@ -44,7 +51,7 @@ def service(log: Path | str, listen: str = "127.0.0.1:0") -> Iterator[str]:
         assert server.stdout is not None
         port = int(server.stdout.readline().split("127.0.0.1:")[1].split(",")[0])
         try:
-            yield f"http://127.0.0.1:{port}"
+            yield f"http://127.0.0.1:{port}", server
         finally:
             server.terminate()
             assert server.wait(20) == 0

@@ -2,6 +2,8 @@
 
 import asyncio
 import io
+import os
+import signal
 import subprocess
 import sys
 import threading
@@ -14,7 +16,7 @@ from uuid import uuid4
 import pytest
 from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, Start, connect, errors
 
-from .conftest import TIMEOUT, service, wait_until
+from .conftest import TIMEOUT, service, service_process, wait_until
 
 FAST: dict[str, Any] = {"initial_backoff": 0.001, "max_backoff": 0.001}
 
@@ -309,21 +311,43 @@ def test_consumers_log_an_outage_and_stop(tmp_path: Path, caplog: pytest.LogCapt
     assert 'cursor "busy" was not saved' in caplog.text
 
 
-def test_iterators_share_one_grace_period(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def start(notes: Collection) -> object:
-        notes.append(ids(*"a" * 1_000))
-        batches = notes.follow("c", max_batch_records=1)
-        # The iterator saves every 100 ms, so it may take several batches until one is consumed but not saved.
-        while (await anext(batches))[0].log_offset - 1 == notes.cursors()[-1].log_offset:
-            pass
-        return batches
+async def follow_until_unsaved(notes: Collection) -> tuple[Any, int]:
+    """Return an iterator whose cursor is behind, and the log offset of the last record that it has consumed."""
+    notes.append(ids(*"a" * 200))
+    batches = notes.follow("c", max_batch_records=1)
+    # The iterator saves every 100 ms, so it may take several batches until one is consumed but not saved.
+    while (consumed := (await anext(batches))[0].log_offset - 1) == notes.cursors()[-1].log_offset:
+        pass
+    return batches, consumed
 
+
+@pytest.mark.parametrize("stop", ["release", "close"])
+def test_iterators_share_one_grace_period(tmp_path: Path, caplog: pytest.LogCaptureFixture, stop: str) -> None:
+    count = 140  # This is over twice the number of threads, so some saves never get one in time.
     with service(tmp_path) as address:
         ingest = connect(address, deadline=None)
-        iterators = [asyncio.run(start(ingest.collection(uuid4()))) for _ in range(30)]
+        iterators = [asyncio.run(follow_until_unsaved(ingest.collection(uuid4()))) for _ in range(count)]
+    if stop == "release":
+        iterators.clear()
     ingest.close()
-    assert caplog.text.count("the cursor was not saved") == len(iterators)
+    assert caplog.text.count("the cursor was not saved") == count
     assert "the log does not respond" in caplog.text
+
+
+def test_failed_last_save_does_not_affect_later_ones(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with service_process(tmp_path) as (address, server), connect(address) as ingest:
+        first, _ = asyncio.run(follow_until_unsaved(ingest.collection("first")))
+        second, consumed = asyncio.run(follow_until_unsaved(ingest.collection("second")))
+        server.send_signal(signal.SIGSTOP)
+        try:
+            os.waitpid(server.pid, os.WUNTRACED)
+            asyncio.run(first.aclose())
+            wait_until(lambda: "the cursor was not saved" in caplog.text)
+        finally:
+            server.send_signal(signal.SIGCONT)
+        time.sleep(1.5)
+        asyncio.run(second.aclose())
+        wait_until(lambda: ingest.collection("second").cursors()[0].log_offset == consumed)
 
 
 def test_follow_advances_only_when_the_next_batch_is_requested(ingest: Ingest) -> None:

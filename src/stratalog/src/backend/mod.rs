@@ -24,7 +24,7 @@ pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
 pub(crate) use local::LocalBackend;
 
 pub use crate::batch::AppendOptions;
-pub use crate::hub::Interrupt;
+pub use crate::hub::{Interrupt, MAX_TURN};
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;

@@ -27,7 +27,7 @@ use crate::sync::{Instant, thread_local};
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// How long a subscription that is behind delivers batches before it saves its cursor.
-const MAX_TURN: Duration = Duration::from_millis(100);
+pub const MAX_TURN: Duration = Duration::from_millis(100);
 
 /// Delay before retrying an unreachable backend.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);

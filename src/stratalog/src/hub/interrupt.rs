@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use crate::sync::thread_local;
 
-/// How long a consumer that is stopping waits for a save of its cursor.
-const SAVE_GRACE: Duration = Duration::from_secs(3);
-
 thread_local! {
     static CURRENT: RefCell<Option<Interrupt>> = const { RefCell::new(None) };
 }
@@ -27,6 +24,8 @@ pub struct Interrupt {
 impl Interrupt {
     /// The interval at which a waiting request checks its interrupt.
     pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+    /// How long a consumer that is stopping waits for a save of its cursor.
+    pub const SAVE_GRACE: Duration = Duration::from_secs(3);
 
     /// Creates an interrupt that is raised once `condition` holds. The condition must not block.
     pub fn when(condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
@@ -36,7 +35,7 @@ impl Interrupt {
     /// Returns an interrupt with the same condition, which leaves a request three more seconds, as to save a cursor.
     #[must_use]
     pub fn with_grace(&self) -> Self {
-        Interrupt { grace: SAVE_GRACE, ..self.clone() }
+        Interrupt { grace: Self::SAVE_GRACE, ..self.clone() }
     }
 
     /// Returns the interrupt of the innermost [`scope`](Self::scope) on this thread.

@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 #[cfg(feature = "async")]
 pub use batch_stream::BatchStream;
+pub use delivery::MAX_TURN;
 pub(crate) use feed::{Feed, FeedReader};
 pub use handle::Subscription;
 pub(crate) use incarnation::Incarnation;

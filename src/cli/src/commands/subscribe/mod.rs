@@ -6,6 +6,7 @@ mod start;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use stratalog::backend::MAX_TURN;
 use stratalog::ingest::Ingest;
 use stratalog::{Error, Log, Record, SeqId, StreamName};
 
@@ -18,9 +19,6 @@ use crate::stop_signal::{POLL_INTERVAL, StopSignal};
 use crate::target::LogOperand;
 use crate::{collection, parse};
 use consumer_file::ConsumerFile;
-
-/// How long a subscriber that is behind writes batches before it saves its cursor.
-const MAX_TURN: Duration = Duration::from_millis(100);
 
 /// Stream a collection's existing and new records as JSON Lines.
 ///
