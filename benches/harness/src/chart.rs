@@ -8,7 +8,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use crate::log::STRATALOG;
 use crate::recovery::{self, Cache};
 use crate::render::format_number;
-use crate::report::{Summary, WorkloadStats};
+use crate::report::{Summary, WorkloadStats, original};
 use crate::{Metric, RECOVERY_MEBIBYTES, Report};
 
 // Chart dimensions in pixels.
@@ -71,6 +71,7 @@ fn bars(workload: &WorkloadStats) -> Vec<(&str, Summary)> {
     workload
         .engines
         .iter()
+        .filter(|engine| original(&engine.name) == engine.name)
         .filter_map(|engine| Some((&*engine.name, *engine.metrics.get(&Metric::Rate)?)))
         .collect()
 }

@@ -11,6 +11,7 @@ use crate::{Metric, Report};
 const LEGEND: &str = "Values are medians over the rounds. Rates count records or opens. Latencies are per call, in microseconds.\n\
     The ratio is stratalog's rate divided by the other rate. Its 95% confidence interval is in parentheses,\n\
     if there are at least six rounds. The result is a tie if the interval includes 1.\n\
+    The rounds of a control also count for stratalog, and an interval spans those of both.\n\
     Consumed is the share of the records that the consumer had received when the producers stopped.\n\
     Delivery is the time in microseconds from the start of a submit until the consumer has the whole batch.\n\
     Any peers that recycle, and their control, are compared with stratalog-recycling.";

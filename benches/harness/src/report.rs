@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::log::{RECYCLING, RECYCLING_CONTROL, STRATALOG};
+use crate::log::{CONTROL, RECYCLING, RECYCLING_CONTROL, STRATALOG};
 use crate::{Machine, chart, render};
 
 /// The largest probability that a confidence interval misses the true median.
@@ -152,16 +152,9 @@ pub(crate) struct WorkloadStats {
 
 impl WorkloadStats {
     fn new(name: &str, record_bytes: usize, samples: &[&Sample]) -> Self {
-        let rates = |engine: &str| {
-            samples
-                .iter()
-                .filter(|sample| sample.engine == engine && sample.metric == Metric::Rate)
-                .map(|sample| (sample.round, sample.value))
-                .collect()
-        };
         let engines = group_by(samples.iter().copied(), |sample| &sample.engine)
             .into_iter()
-            .map(|(name, samples)| EngineStats::new(name, &samples, &rates(reference(name))))
+            .map(|(name, _)| EngineStats::new(name, samples))
             .collect();
         let rounds = group_by(samples.iter().copied(), |sample| sample.round).len();
         Self { name: name.to_owned(), record_bytes, rounds, engines }
@@ -193,27 +186,42 @@ fn reference(engine: &str) -> &'static str {
     if is_recycling_peer || engine == RECYCLING_CONTROL.name { RECYCLING.name } else { STRATALOG.name }
 }
 
+/// Returns the engine that `engine` is the control of, or else `engine` itself.
+pub(crate) fn original(engine: &str) -> &str {
+    if [CONTROL.name, RECYCLING_CONTROL.name].contains(&engine) { reference(engine) } else { engine }
+}
+
 #[derive(Debug)]
 pub(crate) struct EngineStats {
     pub(crate) name: String,
+    /// These include the rounds of the engine's control, if it has one.
     pub(crate) metrics: BTreeMap<Metric, Summary>,
-    /// The rate of the [`reference()`] divided by this engine's rate in the same round.
+    /// The rate of the [`reference()`], and that of its control, divided by this engine's rate in the same round.
     pub(crate) ratio: Option<Ratio>,
 }
 
 impl EngineStats {
-    fn new(name: &str, samples: &[&Sample], log_rates: &BTreeMap<usize, f64>) -> Self {
-        let metrics = group_by(samples.iter().copied(), |sample| sample.metric)
+    /// Summarizes one engine, given all the samples of its workload.
+    fn new(name: &str, samples: &[&Sample]) -> Self {
+        let samples = samples.iter().copied();
+        let own = samples.clone().filter(|sample| sample.engine == name || original(&sample.engine) == name);
+        let metrics = group_by(own, |sample| sample.metric)
             .into_iter()
             .filter_map(|(metric, samples)| {
                 Some((metric, Summary::new(samples.iter().map(|sample| sample.value).collect())?))
             })
             .collect();
-        let ratios = samples
-            .iter()
-            .filter(|sample| sample.metric == Metric::Rate && name != STRATALOG.name)
-            .filter_map(|sample| Some(log_rates.get(&sample.round)? / sample.value));
-        Self { name: name.to_owned(), metrics, ratio: Ratio::new(ratios.collect()) }
+
+        let (own_rates, other_rates): (Vec<_>, Vec<_>) =
+            samples.filter(|sample| sample.metric == Metric::Rate).partition(|sample| sample.engine == name);
+        let ratio_to =
+            |other: &Sample| Some(other.value / own_rates.iter().find(|own| own.round == other.round)?.value);
+        let series: Vec<Vec<f64>> = group_by(other_rates, |sample| &sample.engine)
+            .into_iter()
+            .filter(|(engine, _)| name != STRATALOG.name && original(engine) == reference(name))
+            .map(|(_, rates)| rates.into_iter().filter_map(ratio_to).collect())
+            .collect();
+        Self { name: name.to_owned(), metrics, ratio: Ratio::pooled(&series) }
     }
 
     pub(crate) fn median(&self, metric: Metric) -> Option<f64> {
@@ -265,6 +273,14 @@ impl Ratio {
             exactly *= (rounds - below) as f64 / (below + 1) as f64;
         }
         Some(Self { median: Summary::new(ratios)?.median, interval })
+    }
+
+    /// Combines the ratios of stratalog with those of its control. They share the other engine's rounds, and so are not
+    /// independent. The interval therefore spans the intervals of both, instead of becoming narrower.
+    fn pooled(series: &[Vec<f64>]) -> Option<Self> {
+        let intervals = series.iter().filter_map(|ratios| Ratio::new(ratios.clone())?.interval);
+        let interval = intervals.reduce(|a, b| a.start().min(*b.start())..=a.end().max(*b.end()));
+        Some(Self { median: Summary::new(series.concat())?.median, interval })
     }
 
     /// Returns the result for stratalog, or `None` without an interval.
@@ -324,6 +340,19 @@ mod tests {
         ]);
         let report = Report::new(None, &samples);
         assert_eq!(report.workloads[0].engines[1].ratio, Some(Ratio { median: 2.0, interval: None }));
+    }
+
+    #[test]
+    fn win_that_the_control_does_not_repeat_is_a_tie() {
+        let samples = samples(&[
+            ("stratalog", Metric::Rate, &[4.0; 6]),
+            ("stratalog-control", Metric::Rate, &[0.5, 2.0, 2.0, 2.0, 2.0, 2.0]),
+            ("other", Metric::Rate, &[1.0; 6]),
+        ]);
+        let engines = &Report::new(None, &samples).workloads[0].engines;
+        assert_eq!(engines[0].median(Metric::Rate), Some(3.0));
+        assert_eq!(engines[1].ratio, Some(Ratio { median: 2.0, interval: Some(2.0..=8.0) }));
+        assert_eq!(engines[2].ratio, Some(Ratio { median: 3.0, interval: Some(0.5..=4.0) }));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! The first table needs `redis-server`, and the second one needs `src/postgres/cluster --one`.
 #![allow(clippy::unwrap_used)]
 
+mod outbox;
 mod proxy;
 mod queue;
 #[path = "../service/redis.rs"]
@@ -120,10 +121,13 @@ fn compare_with_redis(rounds: u16) -> Result<()> {
 }
 
 fn measure_postgres(rounds: u16) -> Result<()> {
-    println!("\n| PostgreSQL | Records/s alone | With the consumer | Ratio | Share consumed | Delay, ms |");
-    println!("|---|--:|--:|--:|--:|--:|");
+    println!(
+        "\n| PostgreSQL | Records/s alone | With the consumer | Ratio | Share consumed | Delay, ms | Outbox |"
+    );
+    println!("|---|--:|--:|--:|--:|--:|--:|");
     for (label, is_direct) in [("Directly", true), ("Behind the service", false)] {
-        let [alone, beside, ratio, share, delay] = medians(rounds, |round| {
+        let [alone, beside, ratio, share, delay, outbox] = medians(rounds, |round| {
+            let outbox = outbox::rate(POSTGRES_TENANTS, POSTGRES_DURATION)?;
             let location =
                 support::postgres_log(&format!("remote_{}_{is_direct}_{round}", std::process::id())).unwrap();
             let mut queue = if is_direct {
@@ -131,9 +135,12 @@ fn measure_postgres(rounds: u16) -> Result<()> {
             } else {
                 LogQueue::behind_service(&location)?
             };
-            cost_to_producers(&mut queue)
+            let [alone, beside, ratio, share, delay] = cost_to_producers(&mut queue)?;
+            Ok([alone, beside, ratio, share, delay, outbox])
         })?;
-        println!("| {label} | {alone:.0} | {beside:.0} | {ratio:.2} | {share:.2} | {delay:.0} |");
+        println!(
+            "| {label} | {alone:.0} | {beside:.0} | {ratio:.2} | {share:.2} | {delay:.0} | {outbox:.0} |"
+        );
     }
     Ok(())
 }

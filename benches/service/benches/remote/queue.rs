@@ -18,7 +18,7 @@ use crate::support::{self, Replica};
 
 /// The number of threads that append.
 pub(crate) const PRODUCERS: usize = 16;
-const RECORD_BYTES: usize = 1536;
+pub(crate) const RECORD_BYTES: usize = 1536;
 
 /// Returns the time in seconds. Each record carries the time of its append.
 fn now() -> f64 {
