@@ -36,7 +36,7 @@ fn sequential(c: &mut Criterion) {
             group.throughput(Throughput::Elements(batches * records));
             group.bench_function(format!("{name}/{records}x{bytes}B"), |b| {
                 let log = &*log;
-                b.iter(|| drain(log.reader(..).unwrap(), batches * records));
+                b.iter(|| drain(log.read(..).unwrap(), batches * records));
             });
         }
     }

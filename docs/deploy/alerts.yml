@@ -35,7 +35,7 @@ groups:
           summary: The disk is full. Purge or delete collections, or enlarge the volume.
           description: >-
             `stratalog cursors` lists the cursors that hold back purges. A log-wide one does so in every collection.
-            If a consumer is gone for good, remove its cursor with `--drop`, or with `--retire` if it is log-wide.
+            If a consumer is gone for good, remove its cursor with `--remove`, or with `--retire` if it is log-wide.
 
       - alert: StratalogDiskLow
         expr: stratalog_volume_available_bytes / stratalog_volume_bytes < 0.2
@@ -46,7 +46,7 @@ groups:
           summary: Less than 20% of the volume is free. Check the retention settings and the cursor lag.
           description: >-
             `stratalog cursors` lists the cursors that hold back purges. A log-wide one does so in every collection.
-            If a consumer is gone for good, remove its cursor with `--drop`, or with `--retire` if it is log-wide.
+            If a consumer is gone for good, remove its cursor with `--remove`, or with `--retire` if it is log-wide.
 
       - alert: StratalogBackgroundErrors
         expr: increase(stratalog_background_errors_total[10m]) > 0
@@ -80,7 +80,7 @@ groups:
         annotations:
           summary: Cursor {{ $labels.name }} is more than 100,000 records behind.
           description: >-
-            Check its consumer. If that is gone for good, remove the cursor with `stratalog cursors --drop`, or with
+            Check its consumer. If that is gone for good, remove the cursor with `stratalog cursors --remove`, or with
             `--retire` if it is log-wide.
 
       - alert: StratalogCompactionStalled

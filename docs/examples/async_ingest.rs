@@ -12,8 +12,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use stratalog::ingest::{Collection, Ingest, LogRecord, OperationRecord};
-use stratalog::{BatchStream, Start, StreamId};
+use stratalog::ingest::{BatchStream, Collection, Ingest, OperationRecord};
+use stratalog::{Start, StreamId};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -65,10 +65,9 @@ async fn consume(collection: Collection, mut batches: BatchStream) -> Result<()>
                 continue;
             }
         };
-        for record in batch {
-            let decoded = LogRecord::decode(record)?;
+        for entry in batch {
             records += 1;
-            bytes += decoded.record.embedding().map_or(0, |embedding| embedding.as_bytes().len());
+            bytes += entry.record.embedding().map_or(0, |embedding| embedding.as_bytes().len());
         }
         collection.cursor(CURSOR).advance_async(batches.seq_id()).await?;
     }

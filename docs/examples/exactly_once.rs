@@ -66,7 +66,7 @@ fn produce(directory: &Path) -> Result<()> {
 fn consume(directory: &Path, mut crash_after: Option<u64>) -> Result<()> {
     let ingest = Ingest::open(directory.join("log"))?;
     let mut state = State::load(directory)?;
-    let newest = ingest.collection(COLLECTION).stats()?.newest_seq_id;
+    let newest = ingest.collection(COLLECTION).stats()?.last_seq_id;
     if state.seq_id >= newest {
         return Ok(ingest.close()?);
     }

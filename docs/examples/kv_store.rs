@@ -19,7 +19,7 @@ fn main() -> io::Result<()> {
     let directory = tempfile::tempdir()?;
     let open = || {
         let log = Options::new().durability(Durability::BUFFERED).open(directory.path().join("log"))?;
-        Store::open(log.stream("writes"), Arc::new(DiskStorage::create(&directory.path().join("data"))?))
+        Store::open(log.stream("writes"), Arc::new(DiskStorage::create(directory.path().join("data"))?))
     };
 
     let mut store = open()?;

@@ -118,7 +118,7 @@ impl Service {
             if collection.cursor(CURSOR).backlog()? <= limit {
                 return Ok(());
             }
-            indexer.wait_for(collection.id(), collection.stats()?.newest_seq_id, MAX_WAIT)
+            indexer.wait_for(collection.id(), collection.stats()?.last_seq_id, MAX_WAIT)
         };
         Ok(spawn_blocking(wait).await??)
     }

@@ -49,7 +49,7 @@ fn main() -> Result<()> {
     }
 
     // Indexing is asynchronous. To read your own writes, wait for it.
-    index.subscription.wait_for(packages.stats()?.newest_seq_id, None)?;
+    index.subscription.wait_for(packages.stats()?.last_seq_id, None)?;
     for record in records.iter().step_by(250) {
         let Some(Embedding::F32(query)) = &record.embedding else { continue };
         println!("{} is similar to {:?}", record.id, index.search(query, 4)?);

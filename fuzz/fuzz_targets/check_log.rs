@@ -14,7 +14,7 @@ fuzz_target!(|data: &[u8]| {
     let (storage, model) = history::build(&options, operations, flags & 4 != 0);
     let corrupted = history::corrupt(&storage, mutations);
     // The corruption may have left nothing that identifies the directory as a log.
-    let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
+    let Ok(report) = check::verify_storage(&storage, &mut |_| {}) else { return };
     if !corrupted {
         assert!(report.is_clean(), "verify rejected an intact log: {:#?}", report.findings);
     }
@@ -24,7 +24,7 @@ fuzz_target!(|data: &[u8]| {
         Err(Error::UnsupportedVersion { .. }) => return,
         Err(error) => panic!("{error}: {:#?}", report.findings),
     };
-    let report = check::verify(&storage, &mut |_| {}).unwrap();
+    let report = check::verify_storage(&storage, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
     let log = open(&options, &storage).unwrap();
     let bytes = total_bytes(&storage);
@@ -37,6 +37,6 @@ fuzz_target!(|data: &[u8]| {
         assert!(!model.is_record(appended.first_seq_id) || appended.first_seq_id.0 > repair.last_seq_id.0);
     }
     log.close().unwrap();
-    let report = check::verify(&storage, &mut |_| {}).unwrap();
+    let report = check::verify_storage(&storage, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{:#?}", report.findings);
 });

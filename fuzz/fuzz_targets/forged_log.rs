@@ -48,7 +48,7 @@ fn assert_usable(
     repair: &dyn std::fmt::Debug,
 ) {
     let report =
-        check::verify(storage, &mut |_| {}).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
+        check::verify_storage(storage, &mut |_| {}).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
     assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
     let log = open(options, storage).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
     check_reads(&log, storage, model);
@@ -63,7 +63,7 @@ fn assert_usable(
         }
     }
     log.close().unwrap();
-    let report = check::verify(storage, &mut |_| {}).unwrap();
+    let report = check::verify_storage(storage, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{repair:#?}, after appends: {:#?}", report.findings);
 }
 
@@ -76,7 +76,7 @@ fuzz_target!(|data: &[u8]| {
         records_forged |= forged::apply(&storage, *forgery);
     }
     let model = (!records_forged).then_some(&model);
-    let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
+    let Ok(report) = check::verify_storage(&storage, &mut |_| {}) else { return };
     if let Ok(log) = open_read_only(&options, &storage) {
         check_reads(&log, &storage, model);
     }

@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use stratalog::fuzzing;
+use stratalog::internal::fuzzing;
 use stratalog_fuzz as _; // Limits allocations.
 use testkit::forge;
 

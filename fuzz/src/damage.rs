@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use stratalog::SeqId;
-use stratalog::check::InspectItem;
+use stratalog::internal::InspectItem;
 use stratalog::storage::MemoryStorage;
 
 const SEGMENT_HEADER_BYTES: u64 = 128;

@@ -231,7 +231,7 @@ impl Run {
     fn read(&self, log: &Log) -> Vec<Record> {
         let max_records = self.batches.len() * 4;
         let records: Vec<Record> =
-            log.reader(..).into_iter().flatten().map_while(Result::ok).take(max_records + 1).collect();
+            log.read(..).into_iter().flatten().map_while(Result::ok).take(max_records + 1).collect();
         assert!(records.len() <= max_records, "the reader did not terminate");
         records
     }
@@ -259,7 +259,7 @@ impl Run {
     pub fn check_recovery(&self) {
         let copy = self.storage.inner.copy().unwrap();
         let log = crate::open(&self.options, &copy).unwrap();
-        let records: Vec<Record> = log.reader(..).unwrap().map(|record| record.unwrap()).collect();
+        let records: Vec<Record> = log.read(..).unwrap().map(|record| record.unwrap()).collect();
         let mut batches: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         let mut offsets = BTreeMap::new();
         for (previous, record) in [None].into_iter().chain(records.iter().map(Some)).zip(&records) {
@@ -302,7 +302,7 @@ impl Run {
         let has_records = log.committed() > SeqId(0);
         log.close().unwrap();
         if has_records {
-            let report = check::verify(&copy, &mut |_| {}).unwrap();
+            let report = check::verify_storage(&copy, &mut |_| {}).unwrap();
             assert!(report.is_clean(), "{:#?}", report.findings);
         }
     }

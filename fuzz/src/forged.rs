@@ -5,7 +5,7 @@
 //! ```
 
 use stratalog::SeqId;
-use stratalog::check::InspectItem;
+use stratalog::internal::InspectItem;
 use stratalog::storage::MemoryStorage;
 
 use crate::forge::{self, Checkpoint, Control, Index, Run, Stream};

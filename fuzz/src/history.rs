@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stratalog::backend::AppendOptions;
+use stratalog::internal::AppendOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
     Appended, Batch, CompactOptions, Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId,

@@ -72,7 +72,7 @@ pub fn read_all(log: &Log, bytes: usize) -> (Vec<Record>, usize) {
     let mut records = Vec::new();
     let mut errors = 0;
     let max_steps = bytes / 4 + 1000;
-    for record in log.reader(..).unwrap() {
+    for record in log.read(..).unwrap() {
         match record {
             Ok(record) => records.push(record),
             Err(_) => errors += 1,

@@ -245,7 +245,7 @@ impl IngestQueue for LogQueue {
 
     fn drain(&self) -> Result<()> {
         for name in &self.names {
-            let newest = self.ingest.collection(name).stats()?.newest_seq_id;
+            let newest = self.ingest.collection(name).stats()?.last_seq_id;
             // It is an error to wait for a collection that has never had a record.
             if newest == SeqId(0) {
                 continue;

@@ -147,7 +147,7 @@ impl Engine for LogEngine {
     }
 
     fn scan(&mut self, visit: Visitor<'_>) -> Result<()> {
-        read_all(self.log.reader(..)?, visit)
+        read_all(self.log.read(..)?, visit)
     }
 
     fn scan_stream(&mut self, id: usize, visit: Visitor<'_>) -> Result<()> {
@@ -179,7 +179,7 @@ impl Engine for LogEngine {
 
     fn lookup(&self) -> Result<Lookup<'_>> {
         // One session wrote the records, so their SeqIds are consecutive.
-        let first = self.log.reader(..)?.next().context("the log is empty")??.seq_id.0;
+        let first = self.log.read(..)?.next().context("the log is empty")??.seq_id.0;
         Ok(Box::new(move |index, visit| {
             visit(&self.log.record(SeqId(first + index))?.context("record not found")?.payload);
             Ok(())

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use stratalog::backend::{CHROMA_OWNER, CHROMA_RETENTION_CURSOR};
 use stratalog::ingest::{self, CollectionInfo, CollectionStatus, Ingest};
+use stratalog::internal::{CHROMA_OWNER, CHROMA_RETENTION_CURSOR};
 use stratalog::{Error, LogOffset, StreamId, StreamName};
 
 use crate::error::{CliError, log_argument};
@@ -78,7 +78,7 @@ pub(crate) fn check_spelling(log: &Ingest, name: &StreamName) -> Result<(), CliE
         && exists(&log.collection(id).stats()?)
     {
         let message = format!("no collection is named {name}; write {id} for the one with that ID");
-        return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
+        return Err(CliError::failed(message).suggest("stat --collections", "lists the collections"));
     }
     Ok(())
 }
@@ -108,7 +108,7 @@ pub(crate) fn check_exists(log: &Ingest, name: &StreamName) -> Result<Collection
     check_spelling(log, name)?;
     Some(log.collection(name).stats()?).filter(exists).ok_or_else(|| {
         let message = format!("there is no collection {name} in this log");
-        CliError::failed(message).suggest("stat --streams", "lists the collections")
+        CliError::failed(message).suggest("stat --collections", "lists the collections")
     })
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn note_if_unknown(
     let status = log.collection(name).stats()?;
     if !exists(&status) {
         output::note(format_args!(
-            "there is no collection {name} in this log; `stratalog stat --streams {}` lists the \
+            "there is no collection {name} in this log; `stratalog stat --collections {}` lists the \
              collections",
             log_argument(location)
         ));

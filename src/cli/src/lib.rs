@@ -21,7 +21,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
-use stratalog::Location;
+use stratalog::internal::Location;
 
 use commands::Command;
 use error::{CliError, Exit};

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use stratalog::ingest::Ingest;
-use stratalog::{Location, Log, Options, ReadMode, SeqId};
+use stratalog::internal::Location;
+use stratalog::{Log, Options, ReadMode, SeqId};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, quantity};

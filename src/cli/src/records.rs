@@ -83,12 +83,11 @@ impl RecordFormatter {
 
     fn write_decoded(&mut self, record: &Record) -> Result<(), Box<dyn std::error::Error>> {
         let view = RecordView::decode(record.payload.clone())?;
-        let envelope = Envelope {
-            collection: Some(&self.stream_name),
-            seq_id: Some(record.seq_id.0),
-            log_offset: Some(record.log_offset.0),
-            unix_micros: Some(record.unix_micros),
-        };
+        let envelope = Envelope::new()
+            .collection(self.stream_name.as_str())
+            .seq_id(record.seq_id)
+            .log_offset(record.log_offset)
+            .unix_micros(record.unix_micros);
         write_line(&mut self.line, envelope, &view.to_record())?;
         if let Format::Fields(fields) = &self.format {
             self.line = select_fields(&self.line, fields, record.unix_micros)?;

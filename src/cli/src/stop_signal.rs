@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
-use stratalog::backend::Interrupt;
+use stratalog::internal::Interrupt;
 
 use crate::error::CliError;
 

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use stratalog::backend::{
+use stratalog::ingest::{
+    CollectionInfo, CollectionStatus, Error, Ingest, IngestStatus, PendingAppend, Result,
+};
+use stratalog::internal::{
     AppendOptions, Attributes, Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, Page,
     PageLimits, PageRequest, ReadFrom, Save, Saved, StatusCache,
-};
-use stratalog::ingest::{
-    CollectionInfo, CollectionStatus, Error, Ingest, IngestStatus, PendingSubmit, Result,
 };
 use stratalog::stats::{CompactReport, SnapshotReport};
 use stratalog::{
@@ -83,6 +83,7 @@ impl RemoteBackend {
     ) -> Result<(oneshot::Receiver<Result<Appended>>, Receipt)> {
         let id = collection.id();
         let deadline = Instant::now() + self.rpc.deadline;
+        let condition = options.condition.clone().map(encode_condition).transpose()?;
         let records = copy_records(batch);
         let bytes = records.iter().map(Bytes::len).sum();
         let permit = self.in_flight.acquire(&self.rpc.runtime, id, bytes, options.fail_if_full)?;
@@ -94,12 +95,7 @@ impl RemoteBackend {
             name: collection.name().map(str::to_owned),
             records,
             producer: Some(v1::Producer { id: producer, sequence, input_position: options.input_position }),
-            condition: options.condition.clone().map(|condition| match condition {
-                Condition::NextOffset(next) => submit_request::Condition::NextLogOffset(next.0),
-                Condition::NoneWritten { ids, since } => {
-                    submit_request::Condition::NoneWritten(v1::NoneWritten { ids, since: since.0 })
-                }
-            }),
+            condition,
             fail_if_full: options.fail_if_full,
             // Reserves space for the size check. The remaining time is filled in when the batch is sent.
             timeout_ms: Some(u32::MAX),
@@ -198,7 +194,7 @@ impl Backend for RemoteBackend {
         collection: &StreamName,
         batch: &Batch,
         options: &AppendOptions,
-    ) -> Result<PendingSubmit> {
+    ) -> Result<PendingAppend> {
         let (response, receipt) = self.send(collection, batch, options)?;
         // The caller's waker may block on another batch, so it must not run on the submit stream's task.
         let (tx, rx) = oneshot::channel();
@@ -207,7 +203,7 @@ impl Backend for RemoteBackend {
                 task::block_in_place(|| drop(tx.send(result)));
             }
         });
-        Ok(PendingSubmit::new(task::unconstrained(self.complete(collection.id(), rx, receipt))))
+        Ok(PendingAppend::new(task::unconstrained(self.complete(collection.id(), rx, receipt))))
     }
 
     fn append(&self, collection: &StreamName, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
@@ -446,7 +442,7 @@ impl Backend for RemoteBackend {
     fn status(&self) -> Result<IngestStatus> {
         let response = call!(self.rpc, ReadOnly, get_status(v1::GetStatusRequest {}))?;
         let mut status = IngestStatus::default();
-        status.newest_seq_id = SeqId(response.newest_seq_id);
+        status.committed = SeqId(response.committed);
         status.cursors = response.cursors.into_iter().map(Cursor::try_from).collect::<Result<_>>()?;
         status.log_id = response.log_id;
         status.service_version = Some(response.version);
@@ -479,6 +475,18 @@ impl Drop for RemoteBackend {
     fn drop(&mut self) {
         // The submit stream keeps the runtime alive until the batches in flight have completed.
         self.watcher.stop();
+    }
+}
+
+fn encode_condition(condition: Condition) -> Result<submit_request::Condition> {
+    match condition {
+        Condition::NextOffset(next) => Ok(submit_request::Condition::NextLogOffset(next.0)),
+        Condition::NoneWritten { ids, since } => {
+            Ok(submit_request::Condition::NoneWritten(v1::NoneWritten { ids, since: since.0 }))
+        }
+        other => {
+            Err(LogError::Invalid(format!("the service does not support the condition {other:?}")).into())
+        }
     }
 }
 

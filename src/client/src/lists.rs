@@ -1,7 +1,7 @@
 //! Converts the reads and saves of many collections to and from their messages.
 
-use stratalog::backend::{Advance, Page, PageRequest, Save, SaveReport, Saved};
 use stratalog::ingest::{CollectionInfo, Error, Result};
+use stratalog::internal::{Advance, Page, PageRequest, Save, SaveReport, Saved};
 use stratalog::{ErrorKind, LogOffset, Record, SeqId, StreamId};
 use stratalog_proto::status::from_status;
 use stratalog_proto::v1::{self, saved::Outcome};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use parking_lot::Mutex;
-use stratalog::backend::StatusCache;
-use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::ingest::{Error, Result};
+use stratalog::internal::{Cancellation, StatusCache};
 use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_proto::idempotency::RequestId;
 use stratalog_proto::v1::GetStatusResponse;

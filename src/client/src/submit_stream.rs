@@ -18,8 +18,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use stratalog::backend::Epoch;
-use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::ingest::{Error, Result};
+use stratalog::internal::{Cancellation, Epoch};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
 use stratalog_proto::{INSTANCES_HEADER, epoch, status};
@@ -544,7 +544,7 @@ async fn sleep_until(deadline: Option<Instant>) {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use stratalog::StreamId;
-    use stratalog::backend::{BackendInfo, ConditionSupport};
+    use stratalog::internal::{BackendInfo, ConditionSupport};
     use stratalog_runtime::InFlightLimit;
 
     use super::*;

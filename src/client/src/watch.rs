@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::backend::StatusCache;
 use stratalog::ingest::{CollectionStatus, Error, Result};
+use stratalog::internal::StatusCache;
 use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_proto::v1::{WatchRequest, WatchResponse};
 use tokio::sync::Notify;

@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::backend::{
-    AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
-    CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, Page, PageLimits, PageRequest, Peek, ReadFrom, Save,
-    Saved, check_deletable,
-};
-use stratalog::ingest::{
-    Cancellation, CollectionInfo, CollectionStatus, Ingest, IngestStatus, PendingSubmit, Result,
+use stratalog::ingest::{CollectionInfo, CollectionStatus, Ingest, IngestStatus, PendingAppend, Result};
+use stratalog::internal::{
+    AppendOptions, Attributes, Backend, BackendInfo, Cancellation, CollectionStart, ConditionSupport,
+    CursorState, CursorUpdate, INCOMPLETE, MAX_STREAM_ATTRIBUTES, Page, PageLimits, PageRequest, Peek,
+    ReadFrom, Save, Saved, check_deletable,
 };
 use stratalog::stats::CompactReport;
 use stratalog::{
@@ -140,7 +138,7 @@ impl PostgresBackend {
         batch: &Batch,
         options: &AppendOptions,
         repeat_since: Option<i64>,
-    ) -> Result<PendingSubmit> {
+    ) -> Result<PendingAppend> {
         let id = collection.id();
         // Collections commit independently, so the batch would be rejected if it overtook its predecessor.
         match options
@@ -178,7 +176,7 @@ impl PostgresBackend {
             tx,
         };
         self.queue.submit(id, batch);
-        Ok(PendingSubmit::new(tokio::task::unconstrained(async {
+        Ok(PendingAppend::new(tokio::task::unconstrained(async {
             let result = rx.await.map_err(|_| LogError::Closed)?;
             receipt.confirm();
             result
@@ -218,11 +216,11 @@ impl Backend for PostgresBackend {
         collection: &StreamName,
         batch: &Batch,
         options: &AppendOptions,
-    ) -> Result<PendingSubmit> {
+    ) -> Result<PendingAppend> {
         self.enqueue(collection, batch, options, None)
     }
 
-    fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingSubmit> {
+    fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingAppend> {
         self.enqueue(
             &id.into(),
             batch,

@@ -1,7 +1,6 @@
 //! The checks with which the server rolls back a write that its callers have given up on.
 
-use stratalog::backend::Epoch;
-use stratalog::ingest::Cancellation;
+use stratalog::internal::{Cancellation, Epoch};
 use tokio::time::Instant;
 use tokio_postgres::error::DbError;
 use uuid::Uuid;

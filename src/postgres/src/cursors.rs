@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::backend::{CursorState, CursorUpdate, Save, SaveReport, Saved, log_wide_cursor_error};
 use stratalog::ingest::Result;
+use stratalog::internal::{CursorState, CursorUpdate, Save, SaveReport, Saved, log_wide_cursor_error};
 use stratalog::{Cursor, Error as LogError, LogOffset, PurgePoint, Resource, SeqId, StreamId};
 use tokio::time;
 use tokio_postgres::Row;
@@ -67,7 +67,7 @@ pub(crate) fn update(
     }
 }
 
-/// Implements [`Backend::save_many`](stratalog::backend::Backend::save_many).
+/// Implements [`Backend::save_many`](stratalog::internal::Backend::save_many).
 pub(crate) fn save_many(store: &Arc<Store>, saves: &[Save], may_wait: bool) -> Result<Vec<Saved>> {
     // A save with an invalid name ends the list, and is refused once it comes first.
     let check = |save: &Save| save.advance.iter().try_for_each(|advance| check_name(&advance.cursor));

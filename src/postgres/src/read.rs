@@ -1,8 +1,8 @@
 //! Reads the records of one or many collections.
 
 use bytes::Bytes;
-use stratalog::backend::{CursorState, Page, PageLimits, PageRequest, ReadFrom};
 use stratalog::ingest::{CollectionStatus, Error, Result};
+use stratalog::internal::{CursorState, Page, PageLimits, PageRequest, ReadFrom};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
 use tokio_postgres::Row;
 
@@ -74,7 +74,7 @@ impl Request<'_> {
     }
 }
 
-/// Implements [`Backend::read_many`](stratalog::backend::Backend::read_many).
+/// Implements [`Backend::read_many`](stratalog::internal::Backend::read_many).
 pub(crate) async fn read_many(
     store: &Store,
     requests: &[PageRequest],
@@ -119,7 +119,7 @@ pub(crate) async fn read(
         let Some(last) = page.last().map(|last| last.seq_id) else { break };
         left = left.after(&page);
         records.extend(page);
-        if left.is_used_up() || last == store.cached(id).newest_seq_id {
+        if left.is_used_up() || last == store.cached(id).last_seq_id {
             break;
         }
         from = ReadFrom::After(last);

@@ -25,7 +25,7 @@ pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
     let [cursors, totals, standbys] = query(&store.database, store.deadline()).await?;
     let mut status = IngestStatus::default();
     status.cursors = cursors.rows.iter().map(decode_cursor).collect::<Result<_>>()?;
-    status.newest_seq_id = SeqId(totals.scalar()?);
+    status.committed = SeqId(totals.scalar()?);
     let stats = pool.stats();
     let metrics = [
         ("log_bytes", get_u64(totals.row()?, "bytes")?),

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::backend::StatusCache;
-use stratalog::ingest::{Cancellation, CollectionInfo, CollectionStatus, Result};
-use stratalog::telemetry::report_background_error;
+use stratalog::ingest::{CollectionInfo, CollectionStatus, Result};
+use stratalog::internal::{Cancellation, StatusCache, report_background_error};
 use stratalog::{LogOffset, PurgePoint, SeqId, StreamId};
 use stratalog_runtime::Runtime;
 use tokio::sync::Semaphore;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stratalog::ErrorKind;
 use stratalog::ingest::Result;
-use stratalog::telemetry::report_background_error;
+use stratalog::internal::report_background_error;
 use tokio::time::{self, Instant};
 
 use crate::query::{Query, get_id, params, to_bigint, uuid};

@@ -1,6 +1,6 @@
 //! The header that carries the [`Epoch`] of a write.
 
-use stratalog::backend::Epoch;
+use stratalog::internal::Epoch;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 

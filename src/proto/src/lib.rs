@@ -1,4 +1,6 @@
 //! Generated gRPC bindings for stratalog and Chroma's log service, and conversions to the library's types.
+//!
+//! **This crate is internal to stratalog, and its Rust API can change in any release.**
 
 pub mod epoch;
 pub mod idempotency;
@@ -6,8 +8,8 @@ pub mod record;
 pub mod response;
 pub mod status;
 
-use stratalog::backend::CursorState;
 use stratalog::ingest::{CollectionStatus, Error};
+use stratalog::internal::CursorState;
 use stratalog::stats::CompactReport;
 use stratalog::{Cursor, ErrorKind, LogOffset, PurgePoint, SeqId, StreamId};
 
@@ -135,7 +137,7 @@ impl v1::Collection {
         v1::Collection {
             collection: collection.to_string(),
             committed: status.committed.0,
-            newest_seq_id: status.newest_seq_id.0,
+            last_seq_id: status.last_seq_id.0,
             first_log_offset: status.log_offsets.start.0,
             next_log_offset: status.log_offsets.end.0,
             purged: status.purged.map(Into::into),
@@ -150,7 +152,7 @@ impl v1::Collection {
     #[must_use]
     pub fn status(&self) -> CollectionStatus {
         let mut status = CollectionStatus::new(SeqId(self.committed));
-        status.newest_seq_id = SeqId(self.newest_seq_id);
+        status.last_seq_id = SeqId(self.last_seq_id);
         status.log_offsets = LogOffset(self.first_log_offset)..LogOffset(self.next_log_offset);
         status.purged = self.purged.map(Into::into);
         status.is_fork = self.is_fork;

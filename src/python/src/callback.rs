@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use pyo3::exceptions::{PyException, PySystemExit};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
-use stratalog::{ConsumeError, Incident, PermanentError, ReportLimit, StreamId, StreamName, SubscriptionId};
+use stratalog::internal::{Incident, ReportLimit};
+use stratalog::{ConsumeError, PermanentError, StreamId, StreamName, SubscriptionId};
 
 use crate::interpreter::{self, Function};
 

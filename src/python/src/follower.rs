@@ -10,9 +10,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use pyo3::PyResult;
-use stratalog::backend::{Interrupt, MAX_TURN};
 use stratalog::ingest::{self, CollectionCursor, Error};
-use stratalog::{Error as LogError, Incident, SeqId, StreamId, StreamName};
+use stratalog::internal::{Incident, Interrupt, MAX_TURN};
+use stratalog::{Error as LogError, SeqId, StreamId, StreamName};
 
 use crate::callback;
 use crate::pool::Pool;

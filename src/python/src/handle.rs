@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pyo3::prelude::*;
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{self, Cancellation, Ingest, PendingSubmit, Subscriptions};
+use stratalog::ingest::{self, Ingest, PendingAppend, Subscriptions};
+use stratalog::internal::{AppendOptions, Cancellation};
 use stratalog::{Appended, StreamId};
 
 use crate::batch::Batch;
@@ -152,7 +152,7 @@ struct CancelOnDrop {
     /// The append's token, or `None` once it has ended.
     token: Option<Cancellation>,
     /// Dropped after the cancellation. Later writes would wait for a batch that is dropped but not cancelled.
-    pending: PendingSubmit,
+    pending: PendingAppend,
 }
 
 impl Drop for CancelOnDrop {

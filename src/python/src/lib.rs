@@ -60,7 +60,7 @@ mod native {
     #[pymodule_export]
     use super::records::Records;
     #[pymodule_export]
-    use super::reports::{apply_retention, compact, repair, restore, snapshot, stat, subscription, verify};
+    use super::reports::{apply_retention, compact, repair, restore, snapshot, stats, subscription, verify};
     #[pymodule_export]
     use super::store::Store;
 

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use pyo3::prelude::*;
-use stratalog::Location;
+use stratalog::internal::Location;
 
 use crate::errors::invalid_argument;
 

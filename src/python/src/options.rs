@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
-use stratalog::backend::AppendOptions;
 use stratalog::ingest::{self};
+use stratalog::internal::AppendOptions;
 use stratalog::{
     CompactOptions, Condition, ConsumeError, Delivery, Durability, LogOffset, Options, PermanentError,
     ProducerId, ReadMode, Record, Retention, SeqId, Start, StreamId, SubscribeOptions,
@@ -183,7 +183,9 @@ where
         .set("initial_backoff", seconds, SubscribeOptions::initial_backoff)?
         .set("max_backoff", seconds, SubscribeOptions::max_backoff)?
         .set("linger", seconds, SubscribeOptions::linger)?
-        .set("advance_cursor", plain, SubscribeOptions::advance_cursor)?
+        .set("advance_cursor", plain::<Option<bool>>, |options, advance| {
+            advance.into_iter().fold(options, SubscribeOptions::advance_cursor)
+        })?
         .set("purge", plain, SubscribeOptions::purge)?
         .set("allow_unsynced", plain, SubscribeOptions::allow_unsynced)?
         .set("dead_letter", plain, |options, function| {

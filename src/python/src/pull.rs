@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use std::vec;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use stratalog::{Error as LogError, PullOptions, Record, SeqId, Start, StreamName, ingest};
+use stratalog::{Error as LogError, PullOptions, SeqId, Start, StreamName, ingest};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::errors::{decode_error, exception, invalid_argument};
+use crate::errors::{exception, invalid_argument};
 use crate::follower::Follower;
 use crate::handle::Handle;
 use crate::pending::Pending;
@@ -43,11 +42,7 @@ impl Drop for Reader {
 }
 
 struct ReaderState {
-    pull: stratalog::Pull,
-    /// Records that have been read but not returned, because an earlier record failed to decode.
-    buffer: vec::IntoIter<Record>,
-    /// A decode error, deferred so that the preceding records could be returned first.
-    deferred_error: Option<PyErr>,
+    pull: ingest::Pull,
     /// Set if the reader advances a cursor.
     follower: Option<Arc<Follower>>,
     /// The end of the last batch, which counts as consumed once the next one is requested.
@@ -55,57 +50,35 @@ struct ReaderState {
 }
 
 impl ReaderState {
-    /// Returns the next batch without waiting. The inner error is that of a record that cannot be decoded.
-    fn try_next(&mut self) -> ingest::Result<PyResult<Records>> {
+    /// Returns the next batch without waiting.
+    fn try_next(&mut self) -> ingest::Result<Records> {
         let Some(follower) = self.follower.clone() else { return self.read() };
         if let Some(returned) = self.returned {
             follower.consume(returned).map_err(|error| self.explain(error))?;
         }
         let result = self.read();
-        self.returned = result.iter().flatten().find_map(|records| Some(records.0.last()?.seq_id));
+        self.returned = result.as_ref().ok().and_then(|records| Some(records.0.last()?.seq_id));
         match result {
             _ if self.returned.is_some() => {}
-            Ok(Ok(_)) => follower.save().map_err(|error| self.explain(error))?,
+            Ok(_) => follower.save().map_err(|error| self.explain(error))?,
             // The reader may not report its error twice, whereas a failed save is repeated.
-            _ => _ = follower.save(),
+            Err(_) => _ = follower.save(),
         }
         result
     }
 
-    fn read(&mut self) -> ingest::Result<PyResult<Records>> {
-        if self.deferred_error.is_none() && self.buffer.len() == 0 {
-            self.buffer = self.pull.next_batch(Some(Duration::ZERO))?.into_iter();
-        }
-        Ok(self.decode())
+    fn read(&mut self) -> ingest::Result<Records> {
+        self.pull.next_batch(Duration::ZERO).map(Records)
     }
 
     /// Replaces the error of a save if the collection was deleted, which only the reader can tell.
     fn explain(&self, error: ingest::Error) -> ingest::Error {
         match error {
             ingest::Error::Log(LogError::CursorReset { .. }) => {
-                self.pull.check_not_deleted().map_or_else(Into::into, |()| error)
+                self.pull.check_not_deleted().err().unwrap_or(error)
             }
             error => error,
         }
-    }
-
-    fn decode(&mut self) -> PyResult<Records> {
-        if let Some(error) = self.deferred_error.take() {
-            return Err(error);
-        }
-        let mut records = Vec::with_capacity(self.buffer.len());
-        for record in self.buffer.by_ref() {
-            let seq_id = record.seq_id;
-            match ingest::LogRecord::decode(record).map_err(|error| decode_error(seq_id, &error)) {
-                Ok(record) => records.push(record),
-                Err(error) if records.is_empty() => return Err(error),
-                Err(error) => {
-                    self.deferred_error = Some(error);
-                    break;
-                }
-            }
-        }
-        Ok(Records(records))
     }
 }
 
@@ -119,7 +92,7 @@ pub(crate) struct Range {
 }
 
 impl Range {
-    pub(crate) fn open(self, handle: &Handle) -> ingest::Result<stratalog::Pull> {
+    pub(crate) fn open(self, handle: &Handle) -> ingest::Result<ingest::Pull> {
         let Range { stream, start, end, max_records, allow_unsynced } = self;
         if matches!(start, Start::Cursor(_)) {
             handle.followers.save(Some(stream.id()));
@@ -133,14 +106,8 @@ impl Range {
 }
 
 impl Pull {
-    pub(crate) fn new(pull: stratalog::Pull, follower: Option<Arc<Follower>>, handle: Arc<Handle>) -> Self {
-        let state = ReaderState {
-            pull,
-            buffer: Vec::new().into_iter(),
-            deferred_error: None,
-            follower: follower.clone(),
-            returned: None,
-        };
+    pub(crate) fn new(pull: ingest::Pull, follower: Option<Arc<Follower>>, handle: Arc<Handle>) -> Self {
+        let state = ReaderState { pull, follower: follower.clone(), returned: None };
         Pull(ProcessLocal::new(Reader { state: Arc::new(Mutex::new(state)), follower, handle }))
     }
 
@@ -196,7 +163,7 @@ impl Pull {
     /// Returns the next batch without waiting. It is empty if no records are available.
     fn try_next(&self, py: Python<'_>) -> PyResult<Records> {
         let (mut state, handle) = self.lock()?;
-        handle.run(py, move |_| state.try_next())?
+        handle.run(py, move |_| state.try_next())
     }
 
     /// Saves the cursor as dropping the reader would.
@@ -214,7 +181,7 @@ impl Pull {
             loop {
                 let result;
                 (result, state) = reads.run(move || (state.try_next(), state)).await?;
-                let records = result.map_err(exception)??;
+                let records = result.map_err(exception)?;
                 if !records.0.is_empty() || state.pull.is_finished() {
                     return Ok(records);
                 }

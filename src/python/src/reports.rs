@@ -6,9 +6,8 @@ use pyo3::exceptions::PyRuntimeWarning;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyDict, PyRange};
 use stratalog::check::StreamLoss;
-use stratalog::ingest::Cancellation;
+use stratalog::internal::Cancellation;
 use stratalog::stats::SnapshotReport;
-use stratalog::storage::DiskStorage;
 use stratalog::{Log, check};
 
 use crate::errors::exception;
@@ -65,7 +64,7 @@ pub(crate) fn snapshot<'py>(
 
 /// Returns the log's statistics.
 #[pyfunction]
-pub(crate) fn stat<'py>(py: Python<'py>, store: &Store) -> PyResult<Bound<'py, PyDict>> {
+pub(crate) fn stats<'py>(py: Python<'py>, store: &Store) -> PyResult<Bound<'py, PyDict>> {
     let log = store.log()?.clone();
     let stats = store.run(py, move |_| Ok(log.stats()))?;
     let dict = dict!(py, stats: queued_bytes, segments, open_segments, bytes_since_checkpoint, producers,
@@ -117,7 +116,7 @@ pub(crate) fn restore(
 /// Checks every byte of a log. In the result, `clean` is the verdict and `findings` lists any problems.
 #[pyfunction]
 pub(crate) fn verify(py: Python<'_>, directory: Directory) -> PyResult<Bound<'_, PyDict>> {
-    let verify = move || check::verify(&DiskStorage::existing(&directory.0)?, &mut |_| {});
+    let verify = move || check::verify(&directory.0, &mut |_| {});
     let report = interruptible(py, verify)?.map_err(exception)?;
     let clean = report.is_clean();
     let findings: Vec<String> = report.findings.iter().map(ToString::to_string).collect();

@@ -8,9 +8,8 @@ use std::time::Duration;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
-use stratalog::ingest::Cancellation;
 use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord};
+use stratalog::internal::{Cancellation, PAGE_BYTES, PAGE_RECORDS};
 use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, StreamName, SubscriptionId};
 
 use crate::batch::Batch;
@@ -113,7 +112,7 @@ impl Store {
             (start.map(SeqId).map_or(Unbounded, Excluded), end.map(SeqId).map_or(Unbounded, Included));
         Reader::open(py, log, || match stream {
             Some(stream) => log.stream(stream.0).read(range),
-            None => log.reader(range),
+            None => log.read(range),
         })
     }
 
@@ -296,7 +295,7 @@ impl Store {
     fn committed(&self, py: Python<'_>) -> PyResult<u64> {
         self.run(py, |ingest| match ingest.log() {
             Some(log) => Ok(log.committed().0),
-            None => Ok(ingest.status()?.newest_seq_id.0),
+            None => Ok(ingest.status()?.committed.0),
         })
     }
 
@@ -371,14 +370,14 @@ impl Store {
         let status = self.run(py, move |ingest| ingest.collection(stream.0).stats())?;
         let purged = status.purged.map_or(0, |point| point.seq_id.0);
         let offsets = status.log_offsets;
-        Ok((purged, status.newest_seq_id.0, offsets.start.0, offsets.end.0))
+        Ok((purged, status.last_seq_id.0, offsets.start.0, offsets.end.0))
     }
 
     /// Lists the streams that have held a record and are not deleted.
     fn streams(&self, py: Python<'_>) -> PyResult<Vec<StreamTuple>> {
         let streams = self.run(py, Ingest::collections)?.into_iter().map(|info| {
             let offsets = info.status.log_offsets;
-            (Uuid(info.id), info.name, info.status.newest_seq_id.0, offsets.start.0, offsets.end.0)
+            (Uuid(info.id), info.name, info.status.last_seq_id.0, offsets.start.0, offsets.end.0)
         });
         Ok(streams.collect())
     }

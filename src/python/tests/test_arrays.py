@@ -79,7 +79,7 @@ def test_lossy_and_non_numeric_vectors_are_rejected(ingest: Any) -> None:
     for value in (np.datetime64(1, "ns"), np.timedelta64(1, "ns"), np.ma.masked, pd.NA):
         with pytest.raises(InvalidArgumentError, match="metadata"):
             ingest.collection("notes").append([{"id": "a", "metadata": {"k": value}}])
-    assert ingest.newest_seq_id == 0
+    assert ingest.committed == 0
 
 
 @pytest.mark.parametrize("make", VECTOR_COLUMNS + TABLES)

@@ -93,7 +93,7 @@ def test_append_async(tmp_path: Path) -> None:
         return await log.stream("events").append_async([b"a", b"b"])
 
     with stratalog.Log.open(tmp_path) as log:
-        assert list(asyncio.run(run(log))) == [log.newest_seq_id - 1, log.newest_seq_id]
+        assert list(asyncio.run(run(log))) == [log.committed - 1, log.committed]
 
 
 def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """``subscribe_all``, and how consumers start, advance and stop."""
 
 import asyncio
+import inspect
 import io
 import os
 import signal
@@ -112,10 +113,20 @@ def test_status_and_log_say_that_the_token_may_not_purge(
     assert caplog.text.count('collection "notes" has failed: failed to purge') == 1
 
 
-@pytest.mark.parametrize("options", [{"start": None}, {"start": 0}, {"start": "c", "inline": True}])
+@pytest.mark.parametrize("options", [{"start": None}, {"start": 0}])
 def test_subscribe_all_rejects_unsuitable_options(ingest: Ingest, options: dict[str, Any]) -> None:
     with pytest.raises(errors.InvalidArgumentError, match="subscribe_all"):
         ingest.subscribe_all(lambda *_: None, **options)
+
+
+def test_subscriptions_have_the_same_keyword_arguments() -> None:
+    def keywords(method: Any) -> dict[str, object]:
+        parameters = inspect.signature(method).parameters.values()
+        assert all(parameter.kind != parameter.VAR_KEYWORD for parameter in parameters)
+        return {p.name: p.default for p in parameters if p.kind == p.KEYWORD_ONLY}
+
+    assert "inline" not in keywords(Ingest.subscribe_all)
+    assert keywords(Collection.subscribe) == keywords(Ingest.subscribe_all) | {"inline": False}
 
 
 def test_unsubscribe_all_waits_for_running_callback(ingest: Ingest) -> None:

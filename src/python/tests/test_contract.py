@@ -16,17 +16,17 @@ def ids(*names: str) -> list[stratalog.OperationRecord]:
 
 
 def test_empty_batch_writes_nothing(ingest: Ingest) -> None:
-    before = ingest.newest_seq_id
+    before = ingest.committed
     assert list(ingest.collection("notes").append([])) == []
-    assert ingest.newest_seq_id == before
+    assert ingest.committed == before
 
 
 def test_invalid_record_rejects_whole_batch(ingest: Ingest) -> None:
-    before = ingest.newest_seq_id
+    before = ingest.committed
     with pytest.raises(errors.RecordError) as excinfo:
         ingest.collection("notes").append(ids("a", "x" * 70_000))
     assert excinfo.value.index == 1
-    assert ingest.newest_seq_id == before
+    assert ingest.committed == before
 
 
 def test_oversized_batch_fails_with_chroma_message() -> None:
@@ -37,7 +37,7 @@ def test_oversized_batch_fails_with_chroma_message() -> None:
         ) as excinfo:
             ingest.collection("notes").append(ids("a", "b", "c", "d"))
         assert (excinfo.value.size, excinfo.value.limit) == (4, 3)
-        assert ingest.newest_seq_id == last
+        assert ingest.committed == last
 
 
 def test_string_is_a_name_unless_it_is_a_hyphenated_uuid(ingest: Ingest) -> None:
@@ -48,14 +48,14 @@ def test_string_is_a_name_unless_it_is_a_hyphenated_uuid(ingest: Ingest) -> None
         assert [record.id for record in ingest.collection(text).read()] == ["unnamed"]
     for name in names:
         ingest.collection(name).append(ids(name))
-    found = {info.name: [r.id for r in ingest.collection(info.id).read()] for info in ingest.streams()}
+    found = {info.name: [r.id for r in ingest.collection(info.id).read()] for info in ingest.collections()}
     assert found == {None: ["unnamed"], **{name: [name] for name in names}}
 
 
 def test_errors_show_the_name_and_carry_the_id(ingest: Ingest) -> None:
     notes = ingest.collection("notes")
     at, cursor = notes.append(ids("a", "b", "c")), notes.cursor("c")
-    (id,) = ingest.stream_names()
+    (id,) = ingest.collection_names()
 
     def check(error: type[errors.Error], call: Callable[[], object]) -> None:
         with pytest.raises(error, match='stream "notes"') as excinfo:
@@ -262,7 +262,7 @@ def test_fork_and_reset(ingest: Ingest) -> None:
     ingest.collection("notes").fork("branch")
     assert [record.id for record in ingest.collection("branch").read()] == ["a"]
     ingest.reset()
-    assert ingest.streams() == []
+    assert ingest.collections() == []
 
 
 def test_calls_after_close_fail(ingest: Ingest) -> None:
@@ -282,8 +282,8 @@ def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
     ingest.collection("notes").cursor("index").advance(first)
     assert ingest.apply_retention("notes", max_stream_bytes=1) == 1
     ingest.compact()
-    (notes,) = ingest.streams()
-    assert (notes.name, notes.newest_seq_id, notes.log_offsets) == ("notes", last, range(2, 4))
+    (notes,) = ingest.collections()
+    assert (notes.name, notes.last_seq_id, notes.log_offsets) == ("notes", last, range(2, 4))
 
 
 def test_attributes_and_name_last_until_deletion(ingest: Ingest) -> None:
@@ -295,6 +295,6 @@ def test_attributes_and_name_last_until_deletion(ingest: Ingest) -> None:
     assert ingest.collection("notes").attributes() == {"vote": b"\0\xff"}
     ingest.collection("notes").append(ids("a"))
     ingest.collection("notes").delete()
-    assert (ingest.collection("notes").attributes(), ingest.stream_names()) == ({}, {})
+    assert (ingest.collection("notes").attributes(), ingest.collection_names()) == ({}, {})
     ingest.collection("notes").append(ids("a"))
-    assert list(ingest.stream_names().values()) == ["notes"]
+    assert list(ingest.collection_names().values()) == ["notes"]

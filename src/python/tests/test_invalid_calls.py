@@ -76,10 +76,10 @@ INVALID_CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
 @pytest.mark.parametrize("case", INVALID_CALLS)
 def test_invalid_call_is_rejected(ingest: Ingest, case: str) -> None:
     expected, call = INVALID_CALLS[case]
-    newest = ingest.newest_seq_id
+    newest = ingest.committed
     with pytest.raises(errors.InvalidArgumentError, match=expected):
         call(ingest)
-    assert (ingest.newest_seq_id, ingest.collection("notes").cursors()) == (newest, [])
+    assert (ingest.committed, ingest.collection("notes").cursors()) == (newest, [])
 
 
 def test_open_rejects_none() -> None:
@@ -88,7 +88,7 @@ def test_open_rejects_none() -> None:
 
 
 def test_purged_error_gives_resume_position(ingest: Ingest) -> None:
-    ingest.collection("notes").purge(ingest.newest_seq_id - 2)
+    ingest.collection("notes").purge(ingest.committed - 2)
     with pytest.raises(errors.PurgedError) as excinfo:
         ingest.collection("notes").subscribe(lambda _: None, 0)
     seen: list[str] = []

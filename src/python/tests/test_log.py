@@ -38,7 +38,7 @@ def test_sync_stat_and_stream_names(tmp_path: Path) -> None:
         _, last = log.stream("events").append([b"a", b"b"])
         log.sync()
         assert list(log.stream_names().values()) == ["events"]
-        stat = log.stat()
+        stat = log.stats()
         assert stat["durable"] == stat["committed"] == last
 
 
@@ -271,8 +271,8 @@ def test_read_only_log_sees_new_commits(tmp_path: Path) -> None:
     queries = [
         lambda log: payloads(log),
         lambda log: payloads(log.stream("events")),
-        lambda log: log.newest_seq_id,
-        lambda log: log.stat()["committed"],
+        lambda log: log.committed,
+        lambda log: log.stats()["committed"],
         lambda log: log.stream("events").cursors(),
         lambda log: log.stream("events").cursor("other").backlog(),
         lambda log: [(stream.id, stream.log_offsets) for stream in log.streams()],

@@ -50,7 +50,7 @@ def history(request: pytest.FixtureRequest, tmp_path: Path) -> History:
 
 
 def check_readers(notes: Collection, history: History) -> None:
-    end = notes.stats().newest_seq_id
+    end = notes.stats().last_seq_id
 
     async def follow(start: int) -> list[str]:
         return [id async for batch in notes.follow(start, end) for id in batch.ids]
@@ -78,7 +78,7 @@ def check_writers(notes: Collection, history: History) -> None:
     for change in (notes.purge, cursor.advance):
         with history.diverges():
             change(history.lost)
-    cursor.advance(notes.stats().newest_seq_id)
+    cursor.advance(notes.stats().last_seq_id)
     with history.diverges():
         cursor.rollback(history.lost)
     cursor.rollback(history.previous)

@@ -107,7 +107,7 @@ def test_invalid_record_is_rejected(record: Any, message: str) -> None:
     with Ingest.ephemeral() as ingest:
         with pytest.raises(errors.InvalidArgumentError, match=message):
             ingest.collection("notes").append([{"id": "good"}, record])
-        assert ingest.newest_seq_id == 0
+        assert ingest.committed == 0
 
 
 def test_records_around_undecodable_payload_are_readable(tmp_path: Path) -> None:
@@ -122,6 +122,10 @@ def test_records_around_undecodable_payload_are_readable(tmp_path: Path) -> None
             seen.extend(record.id for record in ingest.collection("notes").read())
         assert seen == ["a", "b"]
         assert [record.id for record in ingest.collection("notes").read(excinfo.value.seq_id)] == ["c"]
+        assert isinstance(excinfo.value, errors.InvalidArgumentError)
+        with pytest.raises(errors.DecodeError) as by_offset:
+            list(ingest.collection("notes").read_offsets(1))
+        assert by_offset.value.seq_id == excinfo.value.seq_id
 
 
 def test_columns_round_trip() -> None:
@@ -163,7 +167,7 @@ def test_mismatched_column_lengths_are_rejected() -> None:
         ):
             with pytest.raises(errors.InvalidArgumentError):
                 ingest.collection("notes").append_columns(["a", "b"], **columns)  # type: ignore[arg-type]
-        assert ingest.newest_seq_id == 0
+        assert ingest.committed == 0
 
 
 def test_append_columns_does_not_copy_array() -> None:

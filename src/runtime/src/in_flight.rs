@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::backend::BackendInfo;
-use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::ingest::{Error, Result};
+use stratalog::internal::{BackendInfo, Cancellation};
 use stratalog::{Error as LogError, StreamId};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time;

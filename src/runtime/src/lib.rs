@@ -1,5 +1,7 @@
 //! A private tokio runtime, backpressure and fencing for network backends.
 //!
+//! **This crate is internal to stratalog, and its Rust API can change in any release.**
+//!
 //! This is a crate rather than a feature of `stratalog`, because Cargo unifies features across the workspace
 //! and would then compile tokio for programs that use only a local log.
 
@@ -14,8 +16,8 @@ use std::{future, io, thread};
 pub use in_flight::{InFlightLimit, Permit, Receipt};
 use parking_lot::Mutex;
 use stratalog::Error as LogError;
-use stratalog::backend::{Interrupt, StatusCache};
 use stratalog::ingest::{Error, Result};
+use stratalog::internal::{Interrupt, StatusCache};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::{task, time};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, process};
 
 use parking_lot::Mutex;
-use stratalog::backend::Epoch;
+use stratalog::internal::Epoch;
 use uuid::Uuid;
 
 use crate::in_flight::DroppedBatches;

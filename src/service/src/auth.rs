@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderValue;
 use secrecy::{ExposeSecret as _, SecretString};
-use stratalog::telemetry::report_background_error;
+use stratalog::internal::report_background_error;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
 use tokio::time::{self, Instant};

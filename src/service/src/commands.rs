@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
 use indicatif::{ProgressBar, ProgressStyle};
-use stratalog::Location;
+use stratalog::internal::Location;
 use stratalog_service::config::ConfigError;
 use stratalog_service::migrate;
 use stratalog_service::secret::SecretUrl;

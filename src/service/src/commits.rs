@@ -4,8 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use stratalog::StreamId;
 use stratalog::ingest::{self, Ingest};
-use stratalog::{CommitObserver, StreamId};
+use stratalog::internal::CommitObserver;
 use tokio::sync::Notify;
 
 /// Dispatches the backend's commit notifications to listeners. It is called on the committing thread.

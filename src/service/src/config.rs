@@ -178,7 +178,7 @@ impl From<RetentionLimits> for stratalog::Retention {
             .max_stream_bytes(limit(limits.max_collection_bytes))
             .max_log_bytes(limit(limits.max_log_bytes))
             // Chroma can never again read a collection that has lost records after its position.
-            .protected_cursor(stratalog::backend::CHROMA_RETENTION_CURSOR)
+            .protected_cursor(stratalog::internal::CHROMA_RETENTION_CURSOR)
     }
 }
 

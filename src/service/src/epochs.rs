@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::backend::Epoch;
 use stratalog::ingest::Result;
+use stratalog::internal::Epoch;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 /// The number of idle writers that are remembered. Only those that have abandoned a write count.

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
-use stratalog::backend::INCOMPLETE;
 use stratalog::ingest::{self, Ingest, IngestOptions};
+use stratalog::internal::INCOMPLETE;
 use stratalog::{Durability, Options, ReadMode, SeqId};
 use stratalog_service::config::{self, ConfigError};
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};

@@ -10,9 +10,9 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use stratalog::backend::{Attributes, CHROMA_OWNER, CollectionStart, INCOMPLETE, MIGRATED};
 use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord, Result};
-use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Location, Log, LogOffset, StreamId};
+use stratalog::internal::{Attributes, CHROMA_OWNER, CollectionStart, INCOMPLETE, Location, MIGRATED};
+use stratalog::{Batch, Condition, Cursor, Error as LogError, ErrorKind, Log, LogOffset, StreamId};
 use tempfile::TempDir;
 
 use crate::cluster::markers::{self, Markers};

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use stratalog::ingest::{self, Cancellation, Ingest};
+use stratalog::ingest::{self, Ingest};
+use stratalog::internal::Cancellation;
 use stratalog::{ErrorKind, SeqId};
 use tokio::sync::{Notify, OwnedRwLockReadGuard, oneshot};
 use tokio_util::sync::CancellationToken;

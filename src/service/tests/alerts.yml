@@ -63,7 +63,7 @@ tests:
             exp_annotations:
               summary: Cursor indexer is more than 100,000 records behind.
               description: >-
-                Check its consumer. If that is gone for good, remove the cursor with `stratalog cursors --drop`, or with
+                Check its consumer. If that is gone for good, remove the cursor with `stratalog cursors --remove`, or with
                 `--retire` if it is log-wide.
       - alertname: StratalogConsumerBehind
         eval_time: 32m

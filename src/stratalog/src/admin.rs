@@ -87,6 +87,7 @@ impl Admin<'_> {
     /// Returns [`Error::Corrupt`](crate::Error::Corrupt) if a segment header or the scanned data is corrupt,
     /// [`Error::Io`](crate::Error::Io) if reading fails, and [`Error::Closed`](crate::Error::Closed) if the
     /// log is closed.
+    #[doc(hidden)]
     pub fn directory_stats(&self) -> Result<DirectoryStats> {
         let Engine { store, metadata, source, .. } = self.0;
         source.check_open()?;
@@ -191,6 +192,7 @@ impl Admin<'_> {
     /// # Errors
     ///
     /// Fails if the [checkpoint](Log::checkpoint) cannot be written.
+    #[doc(hidden)]
     pub fn forget_producers_by(&self, upto: impl Fn(ProducerId) -> SeqId) -> Result<u64> {
         producers::forget(&self.0.appender, &self.0.checkpointer, self.0.source.committed().0, &upto)
     }
@@ -205,6 +207,7 @@ impl Admin<'_> {
     /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if the name is empty and
     /// [`Error::Limit`](crate::Error::Limit) if it exceeds 255 bytes. Also fails if the log is closed,
     /// read-only or poisoned.
+    #[doc(hidden)]
     pub fn name_stream(&self, name: &str) -> Result<StreamId> {
         self.0.attributes.name_stream(name)
     }

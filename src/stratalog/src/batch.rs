@@ -20,7 +20,7 @@ use crate::ids::{LogOffset, ProducerId};
 /// ```
 /// let mut batch = stratalog::Batch::new();
 /// batch.push(b"first");
-/// batch.push_with(|bytes| bytes.extend_from_slice(b"second"));
+/// batch.push("second");
 /// assert_eq!(batch.len(), 2);
 /// ```
 #[derive(Debug, Clone, Default)]
@@ -42,7 +42,7 @@ impl Batch {
 
     /// Creates a batch containing a single record.
     #[must_use]
-    pub fn one(record: &[u8]) -> Self {
+    pub fn one(record: impl AsRef<[u8]>) -> Self {
         let mut batch = Batch::new();
         batch.push(record);
         batch
@@ -101,7 +101,8 @@ impl Batch {
     }
 
     /// Adds a record. Size limits are checked when the batch is appended.
-    pub fn push(&mut self, record: &[u8]) {
+    pub fn push(&mut self, record: impl AsRef<[u8]>) {
+        let record = record.as_ref();
         let start = self.body.len();
         self.body.extend_from_slice(record);
         self.body.resize(start + frame::padded(record.len()), 0);
@@ -112,7 +113,7 @@ impl Batch {
     }
 
     /// Adds a record by calling `write` with an empty buffer to fill.
-    pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut record = std::mem::take(&mut self.scratch);
         record.clear();
         write(&mut record);
@@ -120,7 +121,8 @@ impl Batch {
         self.scratch = record;
     }
 
-    /// Like [`push_with`](Batch::push_with), but takes a closure that can fail.
+    /// Adds a record by calling `write` with an empty buffer to fill, such as to
+    /// [encode an operation](crate::ingest::OperationRef::encode_into) without allocating.
     ///
     /// # Errors
     /// Returns the error from `write`, leaving the batch unchanged.
@@ -163,6 +165,7 @@ impl Batch {
     }
 
     /// Returns a checksum of the records, which a log compares to recognize a producer's retry.
+    #[doc(hidden)]
     #[must_use]
     pub fn checksum(&self) -> u64 {
         Self::checksum_of(self.table.iter().copied().zip(self.iter()))
@@ -201,7 +204,7 @@ impl Batch {
 
 impl<R: AsRef<[u8]>> Extend<R> for Batch {
     fn extend<I: IntoIterator<Item = R>>(&mut self, records: I) {
-        records.into_iter().for_each(|record| self.push(record.as_ref()));
+        records.into_iter().for_each(|record| self.push(record));
     }
 }
 
@@ -215,6 +218,7 @@ impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
 
 /// A precondition that is checked atomically with a write. If it does not hold, nothing is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Condition {
     /// The batch must start at this log offset. Otherwise the append fails with [`Error::Conflict`].
     NextOffset(LogOffset),

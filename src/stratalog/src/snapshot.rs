@@ -55,7 +55,7 @@ impl Log {
     /// log.snapshot(&backup_dir)?;
     ///
     /// Log::restore(&backup_dir, &restore_dir)?;
-    /// assert_eq!(Log::open(&restore_dir)?.reader(..)?.count(), 1);
+    /// assert_eq!(Log::open(&restore_dir)?.read(..)?.count(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn snapshot(&self, target: impl AsRef<Path>) -> Result<SnapshotReport> {
@@ -70,6 +70,7 @@ impl Log {
     /// # Errors
     ///
     /// Returns the same errors as [`snapshot`](Log::snapshot).
+    #[doc(hidden)]
     pub fn snapshot_to(&self, target: &dyn Storage) -> Result<SnapshotReport> {
         let log = self.snapshot_source()?;
         target::fill(target, |storage| copy(log, storage))

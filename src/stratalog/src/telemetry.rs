@@ -163,8 +163,8 @@ define_metrics! {
     }
 }
 
-/// Logs and counts the failure of a background task. Backends and services call this for their own tasks.
-pub fn report_background_error(task: &str, error: &dyn Display) {
+/// Logs and counts the failure of a background task.
+pub(crate) fn report_background_error(task: &str, error: &dyn Display) {
     background_errors(1);
     event!(ERROR, "a background task failed and will be retried", task = task, error = error);
 }

@@ -78,7 +78,7 @@ pub(crate) fn check_log(directory: &Path, expected: &Expected) -> Result<Report>
 
 fn verify(directory: &Path, phase: &str, expected: &Expected, report: &mut Report) -> Result<()> {
     let storage = DiskStorage::existing(directory).context("failed to open the log directory")?;
-    match check::verify(&storage, &mut |_| {}) {
+    match check::verify_storage(&storage, &mut |_| {}) {
         Ok(verification) if verification.is_clean() => {}
         Ok(verification) => {
             let findings = verification.findings.iter().filter(|finding| finding.severity != Severity::Note);
@@ -101,7 +101,7 @@ struct StoredRecord {
 fn compare(log: &Log, expected: &Expected, report: &mut Report) {
     let last = log.committed().0;
     let mut records: BTreeMap<u64, StoredRecord> = BTreeMap::new();
-    let reader = match log.reader(..) {
+    let reader = match log.read(..) {
         Ok(reader) => reader,
         Err(error) => return report.add_violation(format!("read: {error}")),
     };
@@ -276,7 +276,7 @@ fn append(log: &Log, expected: &Expected, report: &mut Report) -> u64 {
 fn reopen(directory: &Path, last: u64, report: &mut Report) {
     match workload::options(1 << 20).open(directory) {
         Ok(log) => {
-            let actual = log.reader(..).into_iter().flatten().filter_map(|record| record.ok()).last();
+            let actual = log.read(..).into_iter().flatten().filter_map(|record| record.ok()).last();
             let actual = actual.map_or(0, |record| record.seq_id.0);
             if actual != last {
                 report.add_violation(format!("reopen: expected last SeqId {last}, found {actual}"));

@@ -35,7 +35,7 @@ fn append_to_cloned_log(volume: &Path, mode: ReadMode) -> Result<stratalog::Erro
         .maintenance(Maintenance::Caller)
         .read_mode(mode);
     let log = options.open(&directory)?;
-    let append = || log.stream(StreamId::from_u128(1)).append(Batch::one(&[7; 4_000]));
+    let append = || log.stream(StreamId::from_u128(1)).append(Batch::one([7; 4_000]));
     // A clone shares only the blocks that have been written, and the last of these is not full yet.
     let first = append()?.first_seq_id;
     system::run("cp", [OsStr::new("-r"), OsStr::new("--reflink=always"), directory.as_ref(), copy.as_ref()])?;
@@ -51,7 +51,7 @@ fn append_to_cloned_log(volume: &Path, mode: ReadMode) -> Result<stratalog::Erro
     fs::remove_dir_all(&ballast)?;
     drop(log);
     ensure!(
-        options.open(&directory)?.reader(..=acknowledged)?.flatten().count() as u64
+        options.open(&directory)?.read(..=acknowledged)?.flatten().count() as u64
             == acknowledged.next().0 - first.0
     );
     [directory, copy].iter().try_for_each(fs::remove_dir_all)?;

@@ -27,7 +27,7 @@ pub(crate) struct RecordId {
 pub(crate) fn batch(id: BatchId, count: u32) -> Batch {
     let mut batch = Batch::new();
     for index in 0..count {
-        batch.push(&record(RecordId { batch: id, index, count }));
+        batch.push(record(RecordId { batch: id, index, count }));
     }
     batch
 }

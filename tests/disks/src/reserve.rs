@@ -107,7 +107,7 @@ impl Volume<'_> {
         };
         for cursor in 0..10 {
             run_when_full(&format!("cursors --collection d --advance c{cursor} --to 0"))?;
-            run_when_full(&format!("cursors --collection d --drop c{cursor}"))?;
+            run_when_full(&format!("cursors --collection d --remove c{cursor}"))?;
         }
         run_when_full("subscribe --collection d --cursor reader --until-idle 10ms")?;
         run_when_full("purge --collection d --consumed")?;
@@ -122,7 +122,7 @@ impl Volume<'_> {
     /// whole batches.
     fn segment_records(&self, batch: u64) -> Result<u64> {
         let space =
-            DiskStorage::existing(&self.root.join("log"))?.space().context("the volume has no size")?;
+            DiskStorage::existing(self.root.join("log"))?.space().context("the volume has no size")?;
         Ok(space.total_bytes / 32 / (batch * STORED_RECORD_BYTES) * batch)
     }
 

@@ -227,7 +227,7 @@ impl Workload {
         }
         // A reader retries indefinitely if a segment cannot be mapped, so limit the number of errors.
         let mut errors = 0;
-        for record in self.log.reader(..)?.take_while(|record| {
+        for record in self.log.read(..)?.take_while(|record| {
             errors += u32::from(record.is_err());
             errors < 50
         }) {
@@ -289,7 +289,7 @@ impl Workload {
 
     /// Tails the log and reports its progress. Records that were read must survive any crash.
     fn read(&self) -> Result<()> {
-        let mut reader = self.log.reader(SeqId(self.log.committed().0 + 1)..)?;
+        let mut reader = self.log.read(SeqId(self.log.committed().0 + 1)..)?;
         let mut last_read = 0;
         let mut last_reported = 0;
         while !self.stop.load(Ordering::Relaxed) {

@@ -110,7 +110,7 @@ fn advance(model: &mut BTreeMap<String, Vec<f32>>, mut rng: Rng) -> OperationRec
 /// Waits for the index, but not for its retries.
 fn catch_up(index: &VectorIndex, collection: &Collection) -> Result {
     loop {
-        match index.subscription.wait_for(collection.stats()?.newest_seq_id, Duration::from_millis(2)) {
+        match index.subscription.wait_for(collection.stats()?.last_seq_id, Duration::from_millis(2)) {
             Err(stratalog::Error::TimedOut { .. }) => {}
             result => return Ok(result?),
         }

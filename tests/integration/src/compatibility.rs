@@ -9,8 +9,9 @@ use std::fmt::Write as _;
 use std::fs;
 use std::sync::Arc;
 
-use stratalog::check::{self, Control, FrameKind, InspectItem};
+use stratalog::check;
 use stratalog::ingest::{Operation, OperationRecord, RecordView};
+use stratalog::internal::{Control, FrameKind, InspectItem};
 use stratalog::{CompactOptions, Error, Log};
 use testkit::{forge, in_memory, manual_options, open, open_follower, read_files, segment_names, stream};
 
@@ -63,13 +64,13 @@ fn golden_logs_keep_their_contents() {
     for name in LOGS {
         let expected = fs::read_to_string(directory(name).with_extension("txt")).unwrap();
         let storage = in_memory(&golden(name));
-        assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean(), "{name}");
+        assert!(check::verify_storage(&storage, &mut |_| {}).unwrap().is_clean(), "{name}");
         assert_eq!(describe(&open_follower(&manual_options(), &storage)), expected, "{name}");
         let log = open(&manual_options(), &storage);
         assert_eq!(describe(&log), expected, "{name}");
         log.stream(stream(9)).append(["new"]).unwrap();
         log.close().unwrap();
-        assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean(), "{name}");
+        assert!(check::verify_storage(&storage, &mut |_| {}).unwrap().is_clean(), "{name}");
     }
 }
 
@@ -161,7 +162,7 @@ fn golden_logs_use_every_code() {
         ("frame kinds", codes(block("format/frame.rs", "enum Kind {"))),
         ("loss markers", [1].into()),
         ("control kinds", codes(block("format/control.rs", "enum ControlKind {"))),
-        ("operations", Operation::ALL.map(Operation::code).into()),
+        ("operations", Operation::ALL.iter().copied().map(Operation::code).collect()),
         ("encodings", codes(block("record/codec/encode.rs", "match record.encoding {"))),
         ("record fields", codes(block("record/codec/mod.rs", "mod flag {"))),
         ("metadata types", codes(block("record/codec/mod.rs", "mod tag {"))),
@@ -222,7 +223,7 @@ fn newer_files_are_refused_and_left_unchanged() {
                 assert!(is_newer, "{context}: {error}");
                 assert!(read_files(storage.as_ref()) == before, "{context}: the log was modified");
             };
-            assert_refused(check::verify(storage.as_ref(), &mut |_| {}).expect_err(&context));
+            assert_refused(check::verify_storage(storage.as_ref(), &mut |_| {}).expect_err(&context));
             assert_refused(testkit::repair(storage.as_ref()).expect_err(&context));
             match manual_options().open_storage(storage.clone()) {
                 Err(error) => assert_refused(error),
@@ -230,7 +231,7 @@ fn newer_files_are_refused_and_left_unchanged() {
                 Ok(log) => {
                     assert!(name.ends_with(".segment") && *name != last_segment, "{context}: it was opened");
                     let is_newer = |result| matches!(result, Err(Error::UnsupportedVersion { .. }));
-                    assert!(log.reader(..).unwrap().any(is_newer), "{context}");
+                    assert!(log.read(..).unwrap().any(is_newer), "{context}");
                     let compacted = log.compact(&CompactOptions::new());
                     drop(log);
                     let after = read_files(storage.as_ref());

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use stratalog::backend::AppendOptions;
 use stratalog::ingest::{self, RecordView};
+use stratalog::internal::AppendOptions;
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     Batch, CompactOptions, Cursor, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId, StreamId,
@@ -59,7 +59,7 @@ fn v1_log_is_readable() {
     let read_only = options().open_storage_read_only(Arc::new(storage.clone())).unwrap();
     assert_eq!(read_all(&read_only), unpurged());
     assert_metadata(&read_only);
-    assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+    assert!(check::verify_storage(&storage, &mut |_| {}).unwrap().is_clean());
     let log = open(&storage);
     assert!(log.recovery().clean);
     assert_eq!(read_all(&log), unpurged());
@@ -78,7 +78,7 @@ fn compacted_log_matches_golden_files() {
     let segment = &files["00000000000000000001.segment"];
     assert_eq!((segment[8], segment[60]), (1, 5), "version and flags");
     let storage = in_memory(&files);
-    assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+    assert!(check::verify_storage(&storage, &mut |_| {}).unwrap().is_clean());
     let log = open(&storage);
     assert_eq!(read_all(&log), compacted_records());
     assert_eq!(log.stream(B).purge_point().unwrap().seq_id, SeqId(SECOND + 2));

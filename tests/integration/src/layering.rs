@@ -57,7 +57,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("check", &["log", "segment", "format", "storage", "batch", "options", "error", "ids"]),
     ("snapshot", &["check", "log", "segment", "storage", "options", "error"]),
-    ("fuzzing", &["format"]),
+    ("internal", &["ingest", "backend", "check", "hub", "log", "telemetry", "format", "storage"]),
 ];
 
 /// The parts of `log`, lowest first. Each may depend only on those before it, so none can use `Log`, which

@@ -347,7 +347,7 @@ fn produce<'a>(
             }
             Op::Snapshot => snapshot(log, history),
             Op::Read => {
-                let reader = log.reader(..);
+                let reader = log.read(..);
                 let reader = history.lock().ok_or_record(reader);
                 for record in reader.into_iter().flatten() {
                     match record {
@@ -373,7 +373,7 @@ fn snapshot(log: &Log, history: &SharedHistory) {
     if history.lock().ok_or_record(result).is_none() {
         return;
     }
-    let actual = match check::verify(&target, &mut |_| ()) {
+    let actual = match check::verify_storage(&target, &mut |_| ()) {
         Ok(report) if report.is_clean() => return,
         Ok(report) => format!("{:?}", report.findings),
         Err(error) => error.to_string(),

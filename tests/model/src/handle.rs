@@ -1,13 +1,14 @@
 //! A common interface to the log, hub and ingest layers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{self, Ingest, IngestOptions};
+use stratalog::ingest::{self, Ingest, IngestOptions, LogRecord};
 use stratalog::storage::Storage;
 use stratalog::{
-    Batch, Condition, Cursor, Delivery, Log, LogOffset, Options, ProducerId, Pull, PullOptions, PurgePoint,
-    Record, Result, SeqId, Start, SubscribeOptions, Subscription,
+    Batch, Condition, Cursor, Delivery, Log, LogOffset, Options, ProducerId, PullOptions, PurgePoint, Record,
+    Result, SeqId, Start, StreamId, SubscribeOptions, Subscription,
 };
 
 use crate::payload::{Codec, RecordId};
@@ -41,6 +42,34 @@ pub(crate) enum Handle {
     /// A log with an inline subscription to stream 0.
     Hub(Log, InlineSubscriber),
     Ingest(Ingest),
+}
+
+/// A pull consumer of one of the API layers.
+pub(crate) enum Pull {
+    Stream(stratalog::Pull),
+    Collection(StreamId, ingest::Pull),
+}
+
+impl Pull {
+    pub(crate) fn seq_id(&self) -> SeqId {
+        match self {
+            Pull::Stream(pull) => pull.seq_id(),
+            Pull::Collection(_, pull) => pull.seq_id(),
+        }
+    }
+
+    /// Returns the next batch without waiting.
+    pub(crate) fn next_batch(&mut self) -> Result<Vec<Record>> {
+        match self {
+            Pull::Stream(pull) => pull.next_batch(Duration::ZERO),
+            Pull::Collection(id, pull) => {
+                let to_raw = |LogRecord { seq_id, log_offset, unix_micros, record, .. }| {
+                    Record::new(seq_id, *id, log_offset, unix_micros, record.payload().clone())
+                };
+                Ok(pull.next_batch(Duration::ZERO)?.into_iter().map(to_raw).collect())
+            }
+        }
+    }
 }
 
 /// The preconditions of an append.
@@ -85,9 +114,16 @@ impl Handle {
     pub(crate) fn pull(&self, stream: u64, options: PullOptions) -> Option<Result<Pull>> {
         match self {
             Handle::Log(_) => None,
-            Handle::Hub(log, _) => Some(log.stream(stream_id(stream)).pull(options)),
+            Handle::Hub(log, _) => Some(log.stream(stream_id(stream)).pull(options).map(Pull::Stream)),
             Handle::Ingest(ingest) => {
-                Some(ingest.collection(stream_id(stream)).pull(options).map_err(Into::into))
+                let id = stream_id(stream);
+                Some(
+                    ingest
+                        .collection(id)
+                        .pull(options)
+                        .map(|pull| Pull::Collection(id, pull))
+                        .map_err(Into::into),
+                )
             }
         }
     }

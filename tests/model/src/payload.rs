@@ -41,7 +41,7 @@ impl Codec {
     pub(crate) fn batch(self, ids: &[RecordId]) -> Batch {
         let mut batch = Batch::new();
         for id in ids {
-            batch.push(&self.encode(*id));
+            batch.push(self.encode(*id));
         }
         batch
     }

@@ -301,7 +301,7 @@ impl Run<'_> {
 
     /// Checks that the disk contains no corruption.
     fn verify(&self) -> Result<(), Violation> {
-        match check::verify(&self.storage, &mut |_| ()) {
+        match check::verify_storage(&self.storage, &mut |_| ()) {
             Ok(report) if report.is_clean() => Ok(()),
             Ok(report) => {
                 let findings: Vec<_> = report.findings.iter().map(ToString::to_string).collect();

@@ -2,14 +2,11 @@
 //! on identify the guarantees in `docs/internals/reliability.md`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
-use stratalog::{
-    CompactOptions, Error, Log, LogOffset, PendingAppend, Pull, PullOptions, SeqId, Start, check,
-};
+use stratalog::{CompactOptions, Error, Log, LogOffset, PendingAppend, PullOptions, SeqId, Start, check};
 
-use crate::handle::{AssignedIds, Conditions, Handle};
+use crate::handle::{AssignedIds, Conditions, Handle, Pull};
 use crate::observe::{ObserveError, identify, observe, observe_and_seek};
 use crate::payload::{RecordId, find_records};
 use crate::program::{AppendMode, Limits, Op, STREAMS, Session, SyncMode};
@@ -417,7 +414,7 @@ impl<'a> SessionRunner<'a> {
     fn check_snapshot(&self, run: &Run<'_>, target: &SimulatedStorage) -> CheckResult {
         let image = target.after_power_cut(Survives::Nothing, 0);
         let unreadable = |error: Error| Violation::new("P1", "a readable snapshot", error.to_string());
-        let report = check::verify(&image, &mut |_| ()).map_err(unreadable)?;
+        let report = check::verify_storage(&image, &mut |_| ()).map_err(unreadable)?;
         if !report.is_clean() {
             let expected = "a snapshot without corruption";
             return Err(Violation::new("P7", expected, format!("{:?}", report.findings)));
@@ -937,7 +934,7 @@ impl<'a> SessionRunner<'a> {
             }
         };
         loop {
-            let records = match pull.next_batch(Some(Duration::ZERO)) {
+            let records = match pull.next_batch() {
                 Ok(records) if records.is_empty() => break,
                 Ok(records) => records,
                 Err(Error::Purged { .. } | Error::Gone { .. }) if next <= contents.purged => return Ok(()),

@@ -40,7 +40,7 @@ fn close_stops_all_threads_and_keeps_acknowledged_records() {
         });
         let producers: Vec<_> = producers.collect();
         let reader = spawn_with(&log, |log| {
-            let Ok(mut reader) = log.reader(..) else { return };
+            let Ok(mut reader) = log.read(..) else { return };
             loop {
                 match reader.wait_record(None) {
                     Ok(Some(_)) => {}

@@ -54,7 +54,7 @@ fn submit_commits_without_a_waiter() {
     explore(|| {
         let (disk, log) = new_log();
         let reader = spawn_with(&log, |log| {
-            let mut reader = log.reader(..).unwrap();
+            let mut reader = log.read(..).unwrap();
             (0..3).map(|_| reader.wait_record(None).unwrap().unwrap()).collect::<Vec<_>>()
         });
         for n in 0..3 {

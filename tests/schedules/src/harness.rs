@@ -68,7 +68,7 @@ pub(crate) fn batch(producer: u64, n: u64) -> Batch {
 }
 
 pub(crate) fn read_all(log: &Log) -> Vec<Record> {
-    log.reader(..).unwrap().map(|record| record.unwrap()).collect()
+    log.read(..).unwrap().map(|record| record.unwrap()).collect()
 }
 
 /// Asserts that the records are durable and have consecutive SeqIds starting at 1.

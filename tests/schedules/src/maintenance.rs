@@ -37,7 +37,7 @@ fn read_during_purge_returns_records_or_purged_error() {
         }
         let readers = (0..2).map(|_| {
             spawn_with(&log, move |log| {
-                for record in log.reader(..).unwrap() {
+                for record in log.read(..).unwrap() {
                     match record {
                         Ok(record) => {
                             assert_eq!(record.payload, vec![record.seq_id.0 as u8; 40_000]);

@@ -152,7 +152,7 @@ fn reader_follows_segment_rollover() {
     explore(|| {
         let (disk, log) = new_log();
         let reader = spawn_with(&log, |log| {
-            let mut reader = log.reader(..).unwrap();
+            let mut reader = log.read(..).unwrap();
             for n in 1..=3 {
                 let record = reader.wait_record(None).unwrap().unwrap();
                 assert_eq!(record.seq_id, SeqId(n));

@@ -28,9 +28,9 @@ pub fn assert_continues(ingest: &Ingest) {
     let records = [OperationRecord::delete("last")];
     let before = papers.stats().unwrap();
     let repeated = papers.append((&records, &idempotent(PRODUCER, 2))).unwrap();
-    assert_eq!(repeated.first_seq_id, before.newest_seq_id);
+    assert_eq!(repeated.first_seq_id, before.last_seq_id);
     let new = papers.append((&records, &idempotent(PRODUCER, 3))).unwrap();
-    assert!(new.first_seq_id > before.newest_seq_id && new.first_log_offset == before.log_offsets.end);
+    assert!(new.first_seq_id > before.last_seq_id && new.first_log_offset == before.log_offsets.end);
 }
 
 /// Lists the contents of a log. The frozen files depend on this output, so it must not change.

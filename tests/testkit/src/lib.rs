@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use stratalog::backend::AppendOptions;
+use stratalog::internal::{self, AppendOptions};
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{
     Batch, Condition, Durability, IntoBatch, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId,
@@ -165,25 +165,25 @@ pub fn in_memory(files: &BTreeMap<String, Vec<u8>>) -> MemoryStorage {
 }
 
 /// Returns the decoded structure of a file.
-pub fn inspect(storage: &dyn Storage, name: &str) -> Vec<check::InspectItem> {
+pub fn inspect(storage: &dyn Storage, name: &str) -> Vec<internal::InspectItem> {
     let mut items = Vec::new();
     let mut collect = |item| {
         items.push(item);
         Ok(())
     };
-    check::inspect(storage, name, &mut collect).unwrap();
+    internal::inspect(storage, name, &mut collect).unwrap();
     items
 }
 
 /// Returns the frames of a segment.
-pub fn segment_frames(storage: &dyn Storage, name: &str) -> Vec<check::Frame> {
-    let as_frame = |item| if let check::InspectItem::Frame(frame) = item { Some(frame) } else { None };
+pub fn segment_frames(storage: &dyn Storage, name: &str) -> Vec<internal::Frame> {
+    let as_frame = |item| if let internal::InspectItem::Frame(frame) = item { Some(frame) } else { None };
     inspect(storage, name).into_iter().filter_map(as_frame).collect()
 }
 
 /// Returns whether the header of a segment marks its file as recycled.
 pub fn is_recycled(storage: &dyn Storage, name: &str) -> bool {
-    matches!(inspect(storage, name).first(), Some(check::InspectItem::Segment(header)) if header.recycled)
+    matches!(inspect(storage, name).first(), Some(internal::InspectItem::Segment(header)) if header.recycled)
 }
 
 /// Returns the names of the segment files, oldest first.
@@ -221,7 +221,7 @@ pub fn payload(n: u64, len: usize) -> Vec<u8> {
 pub fn batch(first: u64, count: u64, len: usize) -> Batch {
     let mut batch = Batch::new();
     for n in first..first + count {
-        batch.push(&payload(n, len));
+        batch.push(payload(n, len));
     }
     batch
 }
@@ -268,7 +268,7 @@ pub fn abandon(log: Log) {
 }
 
 pub fn read_all(log: &Log) -> Vec<Record> {
-    log.reader(..).unwrap().map(|record| record.unwrap()).collect()
+    log.read(..).unwrap().map(|record| record.unwrap()).collect()
 }
 
 /// Returns the last log offset that a stream has had, even if it is deleted.
@@ -311,7 +311,7 @@ pub fn assert_clean(storage: &dyn Storage) {
 /// Like [`assert_clean`], but adds `context` to the panic message.
 #[track_caller]
 pub fn assert_clean_with(storage: &dyn Storage, context: &str) {
-    let report = check::verify(storage, &mut |_| {}).unwrap();
+    let report = check::verify_storage(storage, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{context}: {report:#?}");
 }
 

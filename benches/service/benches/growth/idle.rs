@@ -8,8 +8,8 @@ use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};
 
 use stratalog::LogOffset;
-use stratalog::backend::{CHROMA_OWNER, CollectionStart};
 use stratalog::ingest::OperationRecord;
+use stratalog::internal::{CHROMA_OWNER, CollectionStart};
 use stratalog_bench::log::stream;
 use stratalog_proto::chroma::{self, GetAllCollectionInfoToCompactRequest, PushLogsRequest};
 use stratalog_service::COMPACTION_CURSOR;

@@ -14,12 +14,12 @@ use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
 
-/// List, move or drop consumer cursors.
+/// List, move or remove consumer cursors.
 ///
 /// A cursor records the last SeqId that a consumer has applied. `purge --consumed` removes the records that
 /// all consumers of a collection have applied. Listing is read-only and can run alongside a writer. On a
-/// directory, moving or dropping a cursor takes the write lock. A consumer of a single collection stops with an
-/// error if its cursor is rolled back or dropped, and resumes from the new position when it is restarted.
+/// directory, moving or removing a cursor takes the write lock. A consumer of a single collection stops with an
+/// error if its cursor is rolled back or removed, and resumes from the new position when it is restarted.
 ///
 /// A log-wide cursor belongs to a consumer of all collections, and holds back purges in each of them until it is
 /// retired.
@@ -38,13 +38,13 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
     #[arg(requires_all = ["to", "collection"])]
     rollback: Option<String>,
-    /// Drop a collection's cursor; a log-wide cursor needs --retire
+    /// Remove a collection's cursor; a log-wide cursor needs --retire
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     #[arg(requires = "collection", conflicts_with = "move")]
-    drop: Option<String>,
-    /// Drop a log-wide cursor, and the cursor of that name in every collection
+    remove: Option<String>,
+    /// Remove a log-wide cursor, and the cursor of that name in every collection
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
-    #[arg(conflicts_with_all = ["collection", "move", "drop"])]
+    #[arg(conflicts_with_all = ["collection", "move", "remove"])]
     retire: Option<String>,
     /// SeqId of the last applied record, or 0 for the start of the collection
     #[arg(long, value_name = "SEQ", requires = "move")]
@@ -109,7 +109,7 @@ struct CursorInfo {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = args.collection.as_ref();
     let to = SeqId(args.to.unwrap_or_default());
-    match (stream, &args.advance, &args.rollback, &args.drop) {
+    match (stream, &args.advance, &args.rollback, &args.remove) {
         (Some(stream), Some(name), _, _) => {
             move_cursor(args, out, stream, |log| {
                 collection::check_not_chromas(log, stream, name)?;
@@ -124,7 +124,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         (Some(stream), _, Some(name), _) => {
             move_cursor(args, out, stream, |log| log.collection(stream).cursor(name).rollback(to))
         }
-        (Some(stream), _, _, Some(name)) => drop_cursor(args, out, stream, name),
+        (Some(stream), _, _, Some(name)) => remove_cursor(args, out, stream, name),
         (stream, ..) => match &args.retire {
             Some(name) => retire_cursor(args, out, name),
             None => list(args, out, stream),
@@ -178,7 +178,7 @@ fn move_cursor(
     out.result(args.log.json, &CursorInfo::new(cursor, stream_end, &names))
 }
 
-fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -> Result<(), CliError> {
+fn remove_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -> Result<(), CliError> {
     let log = args.log.target().open_writable()?;
     collection::check_spelling(&log, stream)?;
     collection::check_not_chromas(&log, stream, name)?;
@@ -192,7 +192,7 @@ fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -
             Ok(false) | Err(ErrorKind::InvalidArgument)
         )
     {
-        let message = format!("cursor {name:?} is log-wide, so it cannot be dropped from one collection");
+        let message = format!("cursor {name:?} is log-wide, so it cannot be removed from one collection");
         return Err(
             CliError::failed(message).help("if its consumer is gone for good, use `cursors --retire`")
         );
@@ -203,9 +203,9 @@ fn drop_cursor(args: &Args, out: &mut Output, stream: &StreamName, name: &str) -
     }
     match args.log.json {
         true => {
-            out.json(&json!({ "collection": collection::spell(stream), "cursor": name, "dropped": true }))
+            out.json(&json!({ "collection": collection::spell(stream), "cursor": name, "removed": true }))
         }
-        false => writeln!(out, "dropped cursor {}", escape_control(name)),
+        false => writeln!(out, "removed cursor {}", escape_control(name)),
     }
 }
 

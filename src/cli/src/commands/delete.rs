@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::Serialize;
 use stratalog::StreamName;
-use stratalog::backend::{CHROMA_OWNER, check_deletable};
 use stratalog::ingest::Ingest;
+use stratalog::internal::{CHROMA_OWNER, check_deletable};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{escape_control, list, quantity};
@@ -66,7 +66,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             collection: name,
             records: collection::live_records(&status),
             cursors: log.collection(stream).cursors()?.into_iter().map(|cursor| cursor.name).collect(),
-            last_seq_id: status.newest_seq_id.0,
+            last_seq_id: status.last_seq_id.0,
             freed: None,
         })
     };

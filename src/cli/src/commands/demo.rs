@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use flate2::read::GzDecoder;
 use stratalog::ingest::parse_line;
-use stratalog::storage::DiskStorage;
 use stratalog::{Log, SeqId, StreamId, check};
 
 use crate::error::{CliError, Exit};
@@ -269,7 +268,7 @@ impl Demo {
 
     /// Verifies the log and returns a summary.
     fn verify(&self) -> Result<String, CliError> {
-        let report = check::verify(&DiskStorage::existing(&self.log)?, &mut |_| {})?;
+        let report = check::verify(&self.log, &mut |_| {})?;
         let first = report.findings.first().map_or_else(String::new, |finding| format!(": {finding}"));
         ensure(report.is_clean(), format!("the log is corrupt{first}"))?;
         Ok(format!("checked {} files ({}), no corruption found", report.files, bytes(report.bytes)))
@@ -278,7 +277,7 @@ impl Demo {
     /// Checks that the log is a prefix of the input, and returns its number of records.
     fn compare(&self, log: &Log) -> Result<u64, CliError> {
         let mut records = 0;
-        for record in log.reader(..)? {
+        for record in log.read(..)? {
             let record = record?;
             let mut payload = Vec::new();
             let Some(line) = self.input.get(records as usize) else {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use stratalog::Error;
-use stratalog::check::{self, Control, Frame, InspectItem};
+use stratalog::internal::{self, Control, Frame, InspectItem};
 use stratalog::storage::DiskStorage;
 
 use crate::error::{CliError, Exit};
@@ -45,7 +45,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     std::fs::metadata(&args.file).map_err(CliError::io("open", &args.file))?;
     let storage = DiskStorage::existing(args.dir())?;
     let mut write_error = None;
-    let result = check::inspect(&storage, name, &mut |item| {
+    let result = internal::inspect(&storage, name, &mut |item| {
         let result = if args.json { out.json(&item) } else { print_item(&item, args.records, out) };
         result.map_err(|error| {
             write_error = Some(error);

@@ -5,8 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
-use stratalog::backend::CHROMA_RETENTION_CURSOR;
 use stratalog::ingest::Ingest;
+use stratalog::internal::CHROMA_RETENTION_CURSOR;
 use stratalog::{Cursor, Retention, SeqId, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
@@ -116,7 +116,7 @@ fn apply_retention(log: &Ingest, retention: &Retention, stream: Option<StreamId>
     let records = log.apply_retention(retention, stream)?;
     if let (Some(local), Some(age)) = (log.log(), retention.max_age) {
         let cutoff = jiff::Timestamp::now().as_microsecond().saturating_sub_unsigned(age.as_micros() as u64);
-        let mut reader = stream.map_or_else(|| local.reader(..), |stream| local.stream(stream).read(..))?;
+        let mut reader = stream.map_or_else(|| local.read(..), |stream| local.stream(stream).read(..))?;
         if matches!(reader.next_record(), Ok(Some(oldest)) if oldest.unix_micros < cutoff) {
             output::note(
                 "older records remain, because a cursor needs them; `stratalog cursors` lists the cursors",

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use stratalog::check::{self, RepairReport, Severity, StreamLoss};
-use stratalog::ingest::Cancellation;
+use stratalog::internal::Cancellation;
 use stratalog::{Error, StreamName};
 
 use super::ingest::is_load;

@@ -26,9 +26,9 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     log_directory::check_exists(&args.log.dir)?;
     log_directory::check_readable(&args.log.dir)?;
-    let storage = DiskStorage::existing(&args.log.dir)?;
+    let storage = DiskStorage::existing(&*args.log.dir)?;
     let bar = progress::start("{bar:10} {bytes}/{total_bytes} read, {eta} left", Some(0));
-    let result = check::verify(&storage, &mut |progress| {
+    let result = check::verify_storage(&storage, &mut |progress| {
         bar.set_length(progress.total);
         bar.set_position(progress.done);
     });

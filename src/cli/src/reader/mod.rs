@@ -73,7 +73,7 @@ impl RecordReader {
             let [first, end] = [first, end].map(|seq_id| seq_id.map_or(Bound::Unbounded, Bound::Included));
             match stream {
                 Some(stream) => log.stream(stream).read((first, end)),
-                None => log.reader((first, end)),
+                None => log.read((first, end)),
             }
         };
         let mut omit = 0;
@@ -178,7 +178,7 @@ fn last_records(log: &Log, lines: u64) -> Result<(SeqId, u64), CliError> {
 /// Counts the records from `first` to `last`.
 fn count(log: &Log, first: SeqId, last: SeqId) -> Result<u64, CliError> {
     let mut records = 0;
-    for record in log.reader(first..=last)?.skip_purged().with_forks() {
+    for record in log.read(first..=last)?.skip_purged().with_forks() {
         match record {
             Ok(_) => records += 1,
             // The corruption is reported later, when the records are printed.

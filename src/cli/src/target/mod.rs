@@ -5,8 +5,8 @@ mod connection;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use stratalog::Location;
 use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::internal::Location;
 
 use crate::error::{CliError, Exit};
 use crate::log_directory::{self, FreedSpace};

@@ -132,7 +132,7 @@ fn corruption_is_located_and_repaired_into_a_new_directory() {
     remaining.remove((seq_id - seq_ids(&run(&format!("cat {dir} --limit 1")).success())[0]) as usize);
     assert_eq!(log_ids(&dir), remaining);
     let check_counts = |log: &str| {
-        let stream = &run(&format!("stat {log} --streams --json")).json()["stream_list"][0];
+        let stream = &run(&format!("stat {log} --collections --json")).json()["collection_list"][0];
         assert_eq!((&stream["records"], &stream["live_records"]), (&60.into(), &59.into()));
     };
     check_counts(&dir);
@@ -207,7 +207,7 @@ fn non_log_paths_are_rejected() {
 fn target_of_an_unfinished_migration_fails_verification() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let (stream, key) = stratalog::backend::INCOMPLETE;
+    let (stream, key) = stratalog::internal::INCOMPLETE;
     let log = log_from_one(&dir);
     log.collection(stream).set_attribute(key, "unfinished migration").unwrap();
     log.close().unwrap();

@@ -102,7 +102,7 @@ fn killed_fork_is_atomic_and_killed_compaction_loses_no_records() {
             .unwrap();
         let stream = log.admin().name_stream(name).unwrap();
         for k in 0..n {
-            log.stream(stream).append(Batch::one(&[k as u8; 700])).unwrap();
+            log.stream(stream).append(Batch::one([k as u8; 700])).unwrap();
         }
         log.close().unwrap();
     };

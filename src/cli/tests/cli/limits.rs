@@ -46,7 +46,7 @@ fn commands_handle_many_segments_with_64_descriptors() {
     assert_eq!(ids(&run_limited(&cat).success()), sparse_ids(1));
     let tail = run_limited(&format!("tail --dir {dir} --lines 100 --fields id")).success();
     assert_eq!(ids(&tail), (segments - 99..=segments).map(|n| format!("r{n}")).collect::<Vec<_>>());
-    let stat = run_limited(&format!("stat --dir {dir} --json --segments --streams")).json();
+    let stat = run_limited(&format!("stat --dir {dir} --json --segments --collections")).json();
     assert_eq!(stat["segments"].as_array().unwrap().len() as u64, segments);
     run_limited(&format!("verify --dir {dir}")).success();
 
@@ -69,7 +69,7 @@ fn tail_does_not_leak_descriptors() {
         .durability(Durability::Buffered(None))
         .open(tmp.path())
         .unwrap();
-    log.stream(DENSE).append(Batch::one(&record(0))).unwrap();
+    log.stream(DENSE).append(Batch::one(record(0))).unwrap();
     let line = format!("tail --dir {dir} --follow --fields id");
     let mut command = limited("ulimit -n 64; ulimit -v 262144", &line);
     let mut tail = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -81,7 +81,7 @@ fn tail_does_not_leak_descriptors() {
         if n == 100 {
             baseline = fd_count();
         }
-        log.stream(DENSE).append(Batch::one(&record(n + 1))).unwrap();
+        log.stream(DENSE).append(Batch::one(record(n + 1))).unwrap();
     }
     // Allow for descriptors that are open only briefly.
     assert!(fd_count() <= baseline + 2, "{baseline} descriptors, and {} after 100 more segments", fd_count());

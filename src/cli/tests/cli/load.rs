@@ -93,7 +93,7 @@ fn forgotten_load_is_refused() {
                 run_with(&command, &numbered(0..5)).fails_with(2, "may have forgotten");
             };
             servicekit::migrate::run(&dir, &migrated, false, |_, _| ()).unwrap();
-            std::fs::remove_file(tmp.path("log").join(stratalog::backend::MIGRATED)).unwrap();
+            std::fs::remove_file(tmp.path("log").join(stratalog::internal::MIGRATED)).unwrap();
             let log = Log::open(&dir).unwrap();
             assert_eq!(log.admin().forget_producers(log.committed()).unwrap(), 1);
             log.close().unwrap();

@@ -141,8 +141,8 @@ impl Model {
         }
         assert_intact(&self.dir);
         let history = self.recent_history();
-        let stat = run(&format!("stat --dir {} --streams --json", self.dir)).json();
-        let mut appended: Vec<u64> = stat["stream_list"]
+        let stat = run(&format!("stat --dir {} --collections --json", self.dir)).json();
+        let mut appended: Vec<u64> = stat["collection_list"]
             .as_array()
             .unwrap()
             .iter()

@@ -79,7 +79,7 @@ fn id_without_hyphens_is_answered_with_its_spelling() {
         "subscribe --until-idle 1ms",
         "cursors",
         "cursors --advance c --to 0",
-        "cursors --drop c",
+        "cursors --remove c",
         "purge --consumed",
         "fork --to b",
         "delete --yes",

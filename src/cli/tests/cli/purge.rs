@@ -1,6 +1,6 @@
 //! The `cursors`, `purge` and `delete` commands, and their effect on reads.
 
-use stratalog::backend::CHROMA_RETENTION_CURSOR;
+use stratalog::internal::CHROMA_RETENTION_CURSOR;
 
 use crate::support::*;
 
@@ -34,7 +34,7 @@ fn cursor_lifecycle() {
     assert_eq!(text.lines().count(), 3, "{text}");
     let text = cursors("--rollback indexer --to 2").text();
     assert_eq!(text, "cursor indexer is at SeqId 2 (log offset 0), 30 records behind\n");
-    assert_eq!(cursors("--drop mirror --json").json()["cursor"], "mirror");
+    assert_eq!(cursors("--remove mirror --json").json()["cursor"], "mirror");
     assert_eq!(cursor_or_none(&dir, "mirror"), None);
     assert_eq!(cursors("").text().lines().count(), 2);
 }
@@ -51,7 +51,7 @@ fn only_read_only_commands_run_alongside_writer() {
         log.stream(stream).append(stratalog::Batch::one(b"x")).unwrap();
     }
     wait_until("the last commit becomes visible", || cursor(&dir, "c") == (6, 2, 31));
-    for change in ["--advance c --to 9", "--rollback c --to 3", "--drop c"] {
+    for change in ["--advance c --to 9", "--rollback c --to 3", "--remove c"] {
         run(&format!("cursors --dir {dir} --collection b {change}")).failure(5);
     }
     run(&format!("purge --dir {dir} --collection b --consumed")).failure(5);
@@ -91,12 +91,12 @@ fn invalid_arguments_change_nothing() {
         ("cursors --collection b --advance c --to 29", 2),
         ("cursors --collection b --rollback c --to 31", 2),
         ("cursors --collection b --rollback unknown --to 3", 1),
-        ("cursors --collection b --drop unknown", 1),
+        ("cursors --collection b --remove unknown", 1),
         ("cursors --collection b --advance c", 2),
         ("cursors --advance c --to 3", 2),
         ("cursors --collection b --to 3", 2),
-        ("cursors --collection b --drop c --to 3", 2),
-        ("cursors --collection b --advance c --drop c --to 31", 2),
+        ("cursors --collection b --remove c --to 3", 2),
+        ("cursors --collection b --advance c --remove c --to 31", 2),
         (&format!("cursors --collection b --advance {long} --to 31"), 2),
         ("purge --collection b", 2),
         ("purge --collection b --to 3 --consumed", 2),
@@ -131,7 +131,7 @@ fn purge_is_blocked_by_slowest_cursor() {
     let summary = run(&format!("purge --dir {dir} --collection x --consumed --json")).json();
     assert_eq!((&summary["purged_to_seq_id"], &summary["purged_records"]), (&501.into(), &500.into()));
     let before = segment_count(&dir);
-    run(&format!("cursors --dir {dir} --collection x --drop near")).success();
+    run(&format!("cursors --dir {dir} --collection x --remove near")).success();
     let text = run(&format!("purge --dir {dir} --collection x --to 901")).text();
     assert!(text.contains("up to SeqId 901: 400 records (900 in total)"), "{text}");
     assert!(segment_count(&dir) <= before + 2);
@@ -199,7 +199,7 @@ fn stat_reports_live_dead_and_pinned_bytes() {
         (&"slow".into(), &601.into())
     );
     assert_eq!((&stat["purge_points"][0]["seq_id"], &stat["cursors"]), (&601.into(), &1.into()));
-    let text = run(&format!("stat --dir {dir} --segments --streams")).text();
+    let text = run(&format!("stat --dir {dir} --segments --collections")).text();
     assert!(text.contains("cursor slow at SeqId 601") && text.contains("without a cursor"), "{text}");
     assert!(text.contains("2, 1 of them purged"), "{text}");
 }
@@ -295,7 +295,7 @@ fn delete_removes_records_and_cursors_but_keeps_numbering() {
 fn chromas_cursor_cannot_be_advanced_or_dropped() {
     let tmp = TestDir::new();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    log.stream("a").set_attribute(stratalog::backend::CHROMA_OWNER, "").unwrap();
+    log.stream("a").set_attribute(stratalog::internal::CHROMA_OWNER, "").unwrap();
     let cases = [
         ("a", "compaction", "not compacted"),
         ("a", CHROMA_RETENTION_CURSOR, "is restored"),
@@ -309,7 +309,7 @@ fn chromas_cursor_cannot_be_advanced_or_dropped() {
     log.close().unwrap();
     for (collection, cursor, message) in cases {
         for command in
-            [&format!("cursors --to {last} --advance"), "cursors --drop", "subscribe --raw --cursor"]
+            [&format!("cursors --to {last} --advance"), "cursors --remove", "subscribe --raw --cursor"]
         {
             run(&format!("{command} {cursor} --dir {} --collection {collection}", tmp.arg("log")))
                 .fails_with(2, message);
@@ -347,15 +347,15 @@ fn advice_about_a_log_wide_cursor_is_to_retire_it() {
     create_log_with_absent_consumer(&dir);
     let cursors = |arguments: &str| run(&format!("cursors --dir {dir} --collection x {arguments}"));
 
-    cursors("--drop indexer").fails_with(1, "--retire");
+    cursors("--remove indexer").fails_with(1, "--retire");
     for advice in ["--retire", "retire_cursor"] {
         run(&format!("purge --dir {dir} --collection x --to 4")).fails_with(1, advice);
     }
     for name in ["indexer", "audit"] {
         cursors(&format!("--advance {name} --to 4")).success();
     }
-    cursors("--drop indexer").fails_with(1, "--retire");
-    cursors("--drop audit").success();
+    cursors("--remove indexer").fails_with(1, "--retire");
+    cursors("--remove audit").success();
 }
 
 #[test]
@@ -376,7 +376,7 @@ fn log_wide_cursor_is_shown_until_it_is_retired() {
             serde_json::json!([{ "cursor": "indexer", "lag_records": 3, "lagging_collections": 1 }]);
         assert_eq!(json["log_wide_cursors"], expected);
     }
-    assert_eq!(run(&format!("stat --dir {dir} --json")).json()["streams"], 1);
+    assert_eq!(run(&format!("stat --dir {dir} --json")).json()["collections"], 1);
     let purge = format!("purge --dir {dir} --collection x --to 4");
     run(&purge).fails_with(1, "\"indexer\"");
 

@@ -121,11 +121,11 @@ fn text_is_printed_as_a_string_and_other_bytes_in_hexadecimal() {
 fn stat_is_accurate_with_and_without_writer() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 300);
-    let stat = run(&format!("stat --dir {dir} --streams --json")).json();
+    let stat = run(&format!("stat --dir {dir} --collections --json")).json();
     for (field, expected) in [
         ("committed", 300),
         ("durable", 300),
-        ("streams", 2),
+        ("collections", 2),
         ("unconfirmed_records", 0),
         ("dead_bytes", 240),
     ] {
@@ -133,7 +133,7 @@ fn stat_is_accurate_with_and_without_writer() {
     }
     assert_eq!(stat["checkpoint"]["last_seq_id"], 300);
     assert_eq!(stat["bytes_since_checkpoint"], 0);
-    let mut records: Vec<u64> = stat["stream_list"]
+    let mut records: Vec<u64> = stat["collection_list"]
         .as_array()
         .unwrap()
         .iter()
@@ -152,11 +152,11 @@ fn stat_is_accurate_with_and_without_writer() {
     wait_until("the last commit becomes visible", || {
         run(&format!("stat --dir {dir} --json")).json()["committed"] == log.committed().0
     });
-    let stat = run(&format!("stat --dir {dir} --streams --json")).json();
-    assert_eq!((&stat["streams"], &stat["checkpoint"]["last_seq_id"]), (&7.into(), &300.into()));
+    let stat = run(&format!("stat --dir {dir} --collections --json")).json();
+    assert_eq!((&stat["collections"], &stat["checkpoint"]["last_seq_id"]), (&7.into(), &300.into()));
     assert!(stat["bytes_since_checkpoint"].as_u64().unwrap() > 50);
     log.close().unwrap();
-    let text = run(&format!("stat --dir {dir} --streams")).text();
+    let text = run(&format!("stat --dir {dir} --collections")).text();
     assert!(
         text.contains(&format!("committed {0}, durable {0}", log.committed()))
             && text.contains("00000000-0000-0000-0000-000000000004"),
@@ -215,7 +215,7 @@ fn commands_find_a_collection_that_a_live_writer_has_just_created() {
     let commands = [
         ("cat", "\"NAME\""),
         ("tail -n 1", "\"NAME\""),
-        ("stat --streams --json", "\"NAME\""),
+        ("stat --collections --json", "\"NAME\""),
         ("delete --collection NAME", "1 record from NAME"),
         ("cursors --collection NAME --json", "\"cursors\""),
     ];
@@ -273,8 +273,8 @@ fn output_uses_collection_names() {
         format!("tail {dir} -n 1"),
         format!("subscribe {dir} --collection b --to 3"),
         format!("cursors {dir} --json"),
-        format!("stat {dir} --streams --json"),
-        format!("stat {dir} --streams"),
+        format!("stat {dir} --collections --json"),
+        format!("stat {dir} --collections"),
         format!("stat {dir} --segments"),
         format!("purge {dir} --collection b --to 3 --json"),
         format!("delete {dir} --collection b --json"),
@@ -292,7 +292,7 @@ fn output_uses_collection_names() {
     log.close().unwrap();
     let uuid = stratalog::StreamId::named("b").to_string();
     let other = tmp.arg("other");
-    assert!(run(&format!("stat {other} --streams")).text().contains(&uuid));
+    assert!(run(&format!("stat {other} --collections")).text().contains(&uuid));
     assert_eq!(run(&format!("cat {other} --raw --collection {uuid}")).json()["collection"], uuid.as_str());
 }
 

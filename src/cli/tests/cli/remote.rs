@@ -90,17 +90,17 @@ fn commands_work(log: &str) {
     assert_eq!(cli("fork --collection a --to copy --json").json()["records"], 180);
     cli("fork --collection a --to b").fails_with(1, "already exists");
     assert_eq!(cli("purge --older-than 1ms --json").json()["purged_records"], 10);
-    cli("cursors --collection copy --drop c").success();
+    cli("cursors --collection copy --remove c").success();
     assert_eq!(cli("delete --collection copy --json").json()["done"], false);
     assert!(!cli("delete --collection a --yes").text().contains("nothing was changed"));
     cli("compact").success();
-    let stat = cli("stat --streams --json").json();
+    let stat = cli("stat --collections --json").json();
     let live = |entry: &Value| format!("{} {}", entry["collection"].as_str().unwrap(), entry["live_records"]);
-    let mut listed: Vec<_> = stat["stream_list"].as_array().unwrap().iter().map(live).collect();
+    let mut listed: Vec<_> = stat["collection_list"].as_array().unwrap().iter().map(live).collect();
     listed.sort();
     assert!(listed.ends_with(&["b 0", "copy 180"].map(String::from)), "{listed:?}");
     assert!(!listed.contains(&"a 0".to_owned()), "the name must be deleted too");
-    assert!(cli("stat --streams").text().contains(" KiB"));
+    assert!(cli("stat --collections").text().contains(" KiB"));
     assert_eq!(stat["service_version"] == env!("CARGO_PKG_VERSION"), log.starts_with("http"));
 }
 
@@ -247,7 +247,7 @@ fn full_disk_is_freed_without_restart() {
     let url = &service.url;
     let input = bulk_records(1000);
     run_with(&format!("ingest --log {url} --batch 10 --load-id a"), &input).fails_with(1, "volume is full");
-    for command in ["stat --streams", "cursors", "purge --keep-bytes 100KB", "compact"] {
+    for command in ["stat --collections", "cursors", "purge --keep-bytes 100KB", "compact"] {
         run(&format!("{command} {url}")).success();
     }
     run_with(&format!("ingest --log {url} --batch 10 --load-id a"), &input).success();
@@ -407,14 +407,14 @@ fn subscriber_saves_its_cursor_once_for_each_turn() {
     let log = stratalog_client::connect(&service.url).unwrap();
     append_lines(&log, "a", &numbered(0..300));
     log.collection("a").cursor("c").open().unwrap();
-    let before = log.status().unwrap().newest_seq_id;
+    let before = log.status().unwrap().committed;
 
     let start = std::time::Instant::now();
     let command =
         format!("subscribe --log {} --collection a --cursor c --batch 1 --to {before}", service.url);
     assert_eq!(ids(&run(&command).success()), numbered_ids(0..300));
     // Each save takes a SeqId.
-    let saves = log.status().unwrap().newest_seq_id.0 - before.0;
+    let saves = log.status().unwrap().committed.0 - before.0;
     assert!(u128::from(saves) <= 1 + start.elapsed().as_millis() / 100, "{saves} saves");
     assert_eq!(log.collection("a").cursor("c").backlog().unwrap(), 0);
 }

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{self, Ingest};
-use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Error, Log, Options, Record, SeqId, StreamId, check};
 use testkit::conformance::{self, Backend};
 use testkit::{remove_directory, sized};
@@ -18,7 +17,7 @@ fn small_segments() -> Options {
 
 fn fill(log: &Log, count: u64) {
     for n in 0..count {
-        log.stream(StreamId::from_u128(1)).append(Batch::one(&[n as u8; 3_100])).unwrap();
+        log.stream(StreamId::from_u128(1)).append(Batch::one([n as u8; 3_100])).unwrap();
     }
 }
 
@@ -256,8 +255,8 @@ fn corrupt_source_suggests_verify() {
 /// Reads a consistent set of records, retrying if a concurrent purge removed some during the read.
 fn records(log: &Log) -> Vec<Record> {
     loop {
-        let records: Vec<Record> = log.reader(..).unwrap().collect::<Result<_, _>>().unwrap();
-        let first = log.reader(..).unwrap().next_record().unwrap();
+        let records: Vec<Record> = log.read(..).unwrap().collect::<Result<_, _>>().unwrap();
+        let first = log.read(..).unwrap().next_record().unwrap();
         if first.as_ref().map(|record| record.seq_id) == records.first().map(|record| record.seq_id) {
             return records;
         }
@@ -286,7 +285,7 @@ fn check_copy(directory: &Path, records: &[Record]) -> Option<SeqId> {
         }
         copy => copy.unwrap(),
     };
-    let report = check::verify(&DiskStorage::existing(directory).unwrap(), &mut |_| {}).unwrap();
+    let report = check::verify(directory, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{}: {:#?}", directory.display(), report.findings);
     let upto = copy.committed();
     // The source may have purged records that the copy still has.
@@ -312,7 +311,7 @@ fn killed_snapshot_and_restore_are_complete_or_rejected() {
     let destinations = destinations();
     let source = dir.path().join("log");
     let log = Options::new().segment_bytes(64 << 10).open(&source).unwrap();
-    let batch = |n: u64| Batch::one(&n.to_le_bytes().repeat(250));
+    let batch = |n: u64| Batch::one(n.to_le_bytes().repeat(250));
     let submit = |n| log.stream(StreamId::from_u128(1)).submit(batch(n)).unwrap();
     for pending in (0..1_000).map(submit).collect::<Vec<_>>() {
         pending.wait().unwrap();

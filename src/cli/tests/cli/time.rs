@@ -17,13 +17,13 @@ const MINUTE: i64 = 60_000_000;
 
 /// Creates a log of 60 records, one per minute after `noon`. Every third goes to "b" and the rest to "a".
 fn hour_long_log(tmp: &TestDir, noon: i64) -> String {
-    let disk = Arc::new(DiskStorage::create(&tmp.path("log")).unwrap());
+    let disk = Arc::new(DiskStorage::create(tmp.path("log")).unwrap());
     let clock = WrappedStorage::new(disk, Clock::default());
     let log = Options::new().segment_bytes(64 << 10).open_storage(Arc::new(clock.clone())).unwrap();
     for n in 1..=60 {
         clock.hooks.set(noon + n * MINUTE);
         let stream = StreamId::named(if n % 3 == 0 { "b" } else { "a" });
-        log.stream(stream).append(Batch::one(&[7; 6_000])).unwrap();
+        log.stream(stream).append(Batch::one([7; 6_000])).unwrap();
     }
     log.close().unwrap();
     tmp.arg("log")
@@ -136,7 +136,7 @@ fn stat_reports_cursors_overrun_by_retention() {
 fn future_timestamps_are_reported_and_can_be_reset() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let disk = Arc::new(DiskStorage::create(&tmp.path("log")).unwrap());
+    let disk = Arc::new(DiskStorage::create(tmp.path("log")).unwrap());
     let storage = WrappedStorage::new(disk, Clock::default());
     storage.set(4_700_000_000_000_000);
     let log = Options::new().open_storage(Arc::new(storage)).unwrap();

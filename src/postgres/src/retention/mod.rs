@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stratalog::ingest::Result;
-use stratalog::telemetry::report_background_error;
+use stratalog::internal::report_background_error;
 use stratalog::{Retention, StreamId};
 use tokio::time::{self, Instant};
 use tokio_postgres::Row;

@@ -7,8 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord};
+use stratalog::ingest::{Error, Ingest, OperationRecord};
+use stratalog::internal::{AppendOptions, Cancellation};
 use stratalog::{Condition, Error as LogError, LogOffset, ProducerId};
 use testkit::{conditional, idempotent};
 
@@ -288,7 +288,7 @@ fn repeated_batches_are_detected_as_on_a_directory() {
                 .submit_unless_repeated(collection(n), &ids.chars().map(record).collect::<Vec<_>>(), since)
                 .unwrap()
         };
-        let wait = |pending: stratalog::ingest::PendingSubmit| pending.wait().unwrap().first_log_offset.0;
+        let wait = |pending: stratalog::ingest::PendingAppend| pending.wait().unwrap().first_log_offset.0;
         assert_eq!(wait(submit("abc", 0)), 1);
         let batches = ["abc", "bc", "d", "cd", "abcd", "xd", "d", "ef", "f", "cdxdef", "e"];
         let offsets = if is_pipelined {

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Instant;
 
-use stratalog::backend::CursorUpdate;
+use stratalog::internal::CursorUpdate;
 use stratalog::{LogOffset, Retention, SeqId, Start, SubscribeOptions};
 use testkit::{TIMEOUT, wait_until};
 
@@ -152,7 +152,7 @@ fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
         assert_eq!(lagging(), []);
         change();
         assert_eq!(lagging(), [A]);
-        let to_end = CursorUpdate::Advance(ingest.collection(A).stats().unwrap().newest_seq_id);
+        let to_end = CursorUpdate::Advance(ingest.collection(A).stats().unwrap().last_seq_id);
         let generation = ingest.admin().cursor_state(A, "c").unwrap().generation;
         ingest.admin().update_cursor(A, "c", to_end, generation).unwrap();
     }

@@ -41,7 +41,7 @@ fn check_late_writes(ingest: &Ingest, server: &PrivateServer) {
     wait_until("a write succeeds", || ingest.collection(id).append((&[record("in time")], &once)).is_ok());
     let result = while_frozen(server, || ingest.submit_embedding(id, &record("late")));
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. })), "{result:?}");
-    let first = retry_timeouts(DEADLINE, || ingest.collection(id).stats()).newest_seq_id;
+    let first = retry_timeouts(DEADLINE, || ingest.collection(id).stats()).last_seq_id;
     // This prepares the statement, so that the next call can send it to the frozen server. A successful
     // purge would start a background task, which could take the only connection.
     wait_until("a purge is rejected", || {

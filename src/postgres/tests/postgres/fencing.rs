@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Cancellation, Error, Ingest, Result};
+use stratalog::ingest::{Error, Ingest, Result};
+use stratalog::internal::{AppendOptions, Cancellation};
 use stratalog::{CompactOptions, Error as LogError, LogOffset, StreamId};
 use testkit::{fail_if_full, wait_until};
 

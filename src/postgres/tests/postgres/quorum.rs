@@ -7,8 +7,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::backend::{Advance, Save, SaveReport, Saved};
 use stratalog::ingest::{Ingest, LogRecord, Result};
+use stratalog::internal::{Advance, Save, SaveReport, Saved};
 use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use stratalog_service::{Config, Server};
@@ -374,16 +374,19 @@ fn stalled_replication_does_not_block_metrics_or_shutdown() {
     let status = server.status_address().unwrap();
     let (stop_tx, stop_rx) = oneshot::channel::<()>();
     let task = runtime.spawn(server.run(async move { drop(stop_rx.await) }));
-    for line in
-        ["stratalog_newest_seq_id 1", "name=\"ready\"} 1", "name=\"standbys\"} 1", "name=\"primary_127.0.0.1"]
-    {
+    for line in [
+        "stratalog_committed_seq_id 1",
+        "name=\"ready\"} 1",
+        "name=\"standbys\"} 1",
+        "name=\"primary_127.0.0.1",
+    ] {
         wait_until(line, || scrape(status).0.contains(line));
     }
 
     cluster.freeze_standby();
     let writer = ingest.clone();
     thread::spawn(move || writer.submit_embedding(collection(1), &record("b")));
-    for line in ["name=\"ready\"} 0", "stratalog_newest_seq_id 1", "name=\"standbys\"} 1"] {
+    for line in ["name=\"ready\"} 0", "stratalog_committed_seq_id 1", "name=\"standbys\"} 1"] {
         wait_until(line, || scrape(status).0.contains(line));
     }
     assert!(scrape(status).1 < Duration::from_secs(10), "the scrape blocked on replication");

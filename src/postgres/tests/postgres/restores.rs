@@ -291,7 +291,7 @@ fn fork_and_deletion_keep_the_history() {
     log.collection(A).fork(B, LogOffset(1)).unwrap();
     let foreign = write(&log, 5);
     let fork = log.collection(B);
-    fork.append(&vec![record("b"); 10]).unwrap();
+    fork.append(vec![record("b"); 10]).unwrap();
     assert_eq!(fork.read(previous..).unwrap().count(), 11);
     assert_eq!(divergence(fork.purge(foreign)), (foreign, previous));
     fork.delete().unwrap();

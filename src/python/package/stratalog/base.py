@@ -108,14 +108,14 @@ class StreamInfo(NamedTuple):
 
     id: UUID
     name: str | None
-    newest_seq_id: int
+    last_seq_id: int
     log_offsets: range
 
 
 class StreamStats(NamedTuple):
-    """The newest SeqId of a stream or collection, and the log offsets of its unpurged records."""
+    """The last SeqId of a stream or collection, and the log offsets of its unpurged records."""
 
-    newest_seq_id: int
+    last_seq_id: int
     log_offsets: range
 
 
@@ -332,7 +332,7 @@ class BaseLog:
             forget_subscriptions(self._store)
 
     @property
-    def newest_seq_id(self) -> int:
+    def committed(self) -> int:
         """The newest committed SeqId, or 0 for a new log."""
         return self._store.committed()
 
@@ -346,16 +346,10 @@ class BaseLog:
         # Any append that has not ended is durable, and is only running its inline callbacks.
         settle(appends, 0)
 
-    def streams(self) -> list[StreamInfo]:
-        """List the streams or collections that have held a record and are not deleted, in order of ID."""
+    def _streams(self) -> list[StreamInfo]:
         return [
-            StreamInfo(id, name, newest, range(first, end))
-            for id, name, newest, first, end in self._store.streams()
+            StreamInfo(id, name, last, range(first, end)) for id, name, last, first, end in self._store.streams()
         ]
-
-    def stream_names(self) -> dict[UUID, str]:
-        """Return the name of each named stream, keyed by stream ID."""
-        return {stream.id: stream.name for stream in self.streams() if stream.name is not None}
 
     def last_sequence(self, producer: int | UUID) -> int | None:
         """Return the sequence number of a producer's last batch, or ``None`` if it is unknown.
@@ -372,8 +366,11 @@ class BaseLog:
         """
         return self._store.forget_producers(upto)
 
-    def apply_retention(self, stream: StreamName | None = None, **limits: Unpack[Retention]) -> int:
-        """Purge one stream, or all, down to ``limits`` without passing a cursor. Return the record count."""
+    def apply_retention(self, stream: StreamName | None = None, /, **limits: Unpack[Retention]) -> int:
+        """Purge one stream or collection, or all, down to ``limits``, and return the number of records.
+
+        This never passes a cursor.
+        """
         return _native.apply_retention(self._store, stream, dict(limits))
 
     def compact(self, **options: Unpack[Compaction]) -> dict[str, Any]:
@@ -387,9 +384,9 @@ class BaseLog:
         """
         return _native.snapshot(self._store, os.fspath(target))
 
-    def stat(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return the statistics of a local log."""
-        return _native.stat(self._store)
+        return _native.stats(self._store)
 
 
 _OPEN_STORES: weakref.WeakValueDictionary[int, _native.Store] = weakref.WeakValueDictionary()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
+from uuid import UUID
 
 import numpy.typing as npt
 from typing_extensions import Self, Unpack
@@ -21,6 +22,7 @@ from .base import (
     BaseStream,
     CommonOptions,
     Producer,
+    StreamInfo,
     StreamName,
     forget_subscriptions,
     timeout_after,
@@ -293,7 +295,17 @@ class Collection(BaseStream):
         end: int | None = None,
         *,
         dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
-        **options: Any,
+        id: str | None = None,
+        inline: bool = False,
+        max_batch_records: int = 1024,
+        max_batch_bytes: int = 4 << 20,
+        linger: float = 0.0,
+        max_attempts: int | None = None,
+        initial_backoff: float = 0.01,
+        max_backoff: float = 5.0,
+        advance_cursor: bool | None = None,
+        purge: bool = False,
+        allow_unsynced: bool = False,
     ) -> Subscription:
         """Deliver the collection's records to ``consume`` in order, at least once.
 
@@ -312,23 +324,42 @@ class Collection(BaseStream):
             dead_letter: If set, ``PermanentError`` or reaching ``max_attempts`` splits the batch until a single
                 record fails. This function receives that record and the error message, and delivery continues
                 after it.
-            **options: ``inline=True`` runs the callback before ``append`` returns, unless a batch is being
-                retried. ``advance_cursor=False`` leaves the ``start`` cursor to a consumer that saves its
-                work later. ``purge=True`` purges what all cursors have consumed. ``allow_unsynced=True``
-                skips the sync that otherwise precedes a delivery under buffered ``durability``; use it only
-                if the consumer can undo its work. The others are ``id``, ``max_batch_records``,
-                ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and ``max_backoff`` in seconds.
-                ``linger`` is how many seconds a partial batch waits to fill.
+            id: The subscription's ID, which must be unique among the active ones. Defaults to a random ID.
+            inline: Whether ``consume`` runs before ``append`` returns, unless a batch is being retried.
+            max_batch_records: The maximum number of records in a batch.
+            max_batch_bytes: The maximum size of a batch. A larger record is delivered alone.
+            linger: How many seconds a partial batch waits to fill.
+            max_attempts: The number of attempts for each batch, or ``None`` for no limit.
+            initial_backoff: The delay before the first retry, in seconds. It doubles after each failure.
+            max_backoff: The longest delay between retries, in seconds.
+            advance_cursor: By default, a ``start`` cursor moves past the consumed batches. Pass ``False`` if you
+                save your work later, and advance the cursor yourself.
+            purge: Whether to purge the records that all cursors have passed.
+            allow_unsynced: Whether to skip the sync that precedes a delivery under buffered ``durability``. Use it
+                only if the consumer can undo its work.
 
         Raises:
             InvalidArgumentError: ``consume`` is a coroutine or generator function.
             PurgedError: Records after ``start`` have been purged.
         """
+        options: dict[str, Any] = {
+            "start": start,
+            "end": end,
+            "id": id,
+            "inline": inline,
+            "max_batch_records": max_batch_records,
+            "max_batch_bytes": max_batch_bytes,
+            "linger": linger,
+            "max_attempts": max_attempts,
+            "initial_backoff": initial_backoff,
+            "max_backoff": max_backoff,
+            "advance_cursor": advance_cursor,
+            "purge": purge,
+            "allow_unsynced": allow_unsynced,
+        }
         if dead_letter is not None:
             options["dead_letter"] = synchronous(dead_letter)
-        subscription = self._store.subscribe(
-            self.name, synchronous(consume), {"start": start, "end": end} | options
-        )
+        subscription = self._store.subscribe(self.name, synchronous(consume), options)
         _SUBSCRIPTIONS.add((self._store, subscription))
         return Subscription(self._store, subscription)
 
@@ -346,7 +377,7 @@ class Ingest(BaseLog):
     def connect(cls, address: str, **options: Unpack[ClientOptions]) -> Self:
         """Connect to a log service at ``http://host:port`` or ``https://host:port``.
 
-        The guarantees are the same as for a local log, but ``stat`` is unavailable.
+        The guarantees are the same as for a local log, but ``Ingest.stats`` is unavailable.
 
         Raises:
             InvalidArgumentError: ``address`` is that of PostgreSQL, which only ``stratalogd`` opens.
@@ -362,13 +393,30 @@ class Ingest(BaseLog):
         """Return a handle to the collection with this name or ID. An ID is a ``UUID``, or its ``str``."""
         return Collection(self._store, name)
 
+    def collections(self) -> list[StreamInfo]:
+        """List the collections that have held a record and are not deleted, in order of ID."""
+        return self._streams()
+
+    def collection_names(self) -> dict[UUID, str]:
+        """Return the name of each named collection, keyed by its ID."""
+        return {info.id: info.name for info in self._streams() if info.name is not None}
+
     def subscribe_all(
         self,
         consume: Callable[[StreamName, _native.Records], object],
         start: str,
         *,
         dead_letter: Callable[[StreamName, _native.LogRecord, str], object] | None = None,
-        **options: Any,
+        id: str | None = None,
+        max_batch_records: int = 1024,
+        max_batch_bytes: int = 4 << 20,
+        linger: float = 0.0,
+        max_attempts: int | None = None,
+        initial_backoff: float = 0.01,
+        max_backoff: float = 5.0,
+        advance_cursor: bool | None = None,
+        purge: bool = False,
+        allow_unsynced: bool = False,
     ) -> Subscriptions:
         """Deliver the records of every collection, present and future, to ``consume``.
 
@@ -385,11 +433,25 @@ class Ingest(BaseLog):
                 collection is its name, or its ``UUID`` if it was not written by name.
             start: The name of the cursor.
             dead_letter: As for ``subscribe``, but it receives the collection first.
-            **options: Those of ``subscribe``, except for ``inline``.
+
+        The other arguments are those of ``Collection.subscribe``.
         """
+        options: dict[str, Any] = {
+            "start": start,
+            "id": id,
+            "max_batch_records": max_batch_records,
+            "max_batch_bytes": max_batch_bytes,
+            "linger": linger,
+            "max_attempts": max_attempts,
+            "initial_backoff": initial_backoff,
+            "max_backoff": max_backoff,
+            "advance_cursor": advance_cursor,
+            "purge": purge,
+            "allow_unsynced": allow_unsynced,
+        }
         if dead_letter is not None:
             options["dead_letter"] = synchronous(dead_letter)
-        id = self._store.subscribe_all(synchronous(consume), {"start": start} | options)
+        id = self._store.subscribe_all(synchronous(consume), options)
         _SUBSCRIPTIONS.add((self._store, id))
         return Subscriptions(self._store, id)
 

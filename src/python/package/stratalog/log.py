@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from uuid import UUID
 
 from . import _native
-from .base import BaseLog, BaseStream, Producer, StreamName
+from .base import BaseLog, BaseStream, Producer, StreamInfo, StreamName
 
 _READ_BATCH_RECORDS = 1024
 
@@ -68,6 +69,14 @@ class Log(BaseLog):
     def stream(self, name: StreamName) -> Stream:
         """Return a handle to the stream with this name (a ``str``) or ID (a ``UUID``)."""
         return Stream(self._store, name)
+
+    def streams(self) -> list[StreamInfo]:
+        """List the streams that have held a record and are not deleted, in order of ID."""
+        return self._streams()
+
+    def stream_names(self) -> dict[UUID, str]:
+        """Return the name of each named stream, keyed by its ID."""
+        return {info.id: info.name for info in self._streams() if info.name is not None}
 
     def read(
         self, start: int | None = None, end: int | None = None, *, wait: bool | float = False

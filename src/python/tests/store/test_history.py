@@ -37,7 +37,7 @@ def fold(client, moment=None):
 def stored(log, prefix):
     """Return the number of records in each stream of a kind."""
     return sorted(
-        len(stream.log_offsets) for stream in log.streams() if (stream.name or "").startswith(prefix)
+        len(stream.log_offsets) for stream in log.collections() if (stream.name or "").startswith(prefix)
     )
 
 
@@ -150,7 +150,7 @@ def test_vectors_that_a_cosine_index_cannot_store(data):
 
 def test_window(data, exported, run, tmp_path):
     def copies():
-        return {name for name in log.stream_names().values() if name.startswith(history.COPIES)}
+        return {name for name in log.collection_names().values() if name.startswith(history.COPIES)}
 
     with connect(data) as client:
         for name in ("idle", "busy", "gone", "late"):
@@ -264,7 +264,7 @@ def test_export_beside_an_owner_that_folds(data, exported, monkeypatch):
         if stream.name.startswith(history.COPIES):
             monkeypatch.undo()
             fold(client)
-            wait_until(lambda: stream.name not in stream.log.stream_names().values())
+            wait_until(lambda: stream.name not in stream.log.collection_names().values())
         return batches(stream, *arguments, **options)
 
     with connect(data) as client:

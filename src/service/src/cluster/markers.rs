@@ -6,10 +6,10 @@
 
 use std::ops::Range;
 
-use stratalog::backend::{
+use stratalog::ingest::{Error, Ingest, Result};
+use stratalog::internal::{
     Attributes, CHROMA_OWNER, CHROMA_RETENTION_CURSOR, CursorState, CursorUpdate, Peek,
 };
-use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 
 /// The name of the cursor that tracks how far Chroma has compacted a collection.

@@ -28,7 +28,7 @@ pub(crate) mod timers;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{Error, PendingSubmit, Result};
+use stratalog::ingest::{Error, PendingAppend, Result};
 use stratalog::{Backlog, ErrorKind, StreamId};
 use tonic::{Code, Status, async_trait};
 
@@ -107,9 +107,9 @@ impl Hooks for Cluster {
         }
     }
 
-    fn confirm_append(&self, id: StreamId, pending: PendingSubmit, history: String) -> PendingSubmit {
+    fn confirm_append(&self, id: StreamId, pending: PendingAppend, history: String) -> PendingAppend {
         let fences = Arc::clone(&self.fences);
-        PendingSubmit::new(async move {
+        PendingAppend::new(async move {
             let appended = pending.await?;
             match fences.confirm(id, appended, history).await {
                 Ok(()) => Ok(appended),

@@ -8,9 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::backend::CHROMA_RETENTION_CURSOR;
-use stratalog::ingest::{Cancellation, Ingest, Result};
-use stratalog::telemetry::report_background_error;
+use stratalog::ingest::{Ingest, Result};
+use stratalog::internal::{CHROMA_RETENTION_CURSOR, Cancellation, report_background_error};
 use stratalog::{Backlog, Cursor, LogOffset, StreamId};
 use tokio::time;
 use tracing::info;

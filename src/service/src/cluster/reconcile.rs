@@ -18,9 +18,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stratalog::backend::{CollectionStart, CursorState, CursorUpdate};
-use stratalog::ingest::{Cancellation, Error, Result};
-use stratalog::telemetry::report_background_error;
+use stratalog::ingest::{Error, Result};
+use stratalog::internal::{
+    Cancellation, CollectionStart, CursorState, CursorUpdate, report_background_error,
+};
 use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 use tokio::time;
 use tonic::Status;
@@ -237,7 +238,7 @@ impl Reconciler {
                 let message = format!(
                     "collection {id} ends before Chroma's position {position}, probably because of a restore. Pushes \
                      are refused because Chroma would never read them. Let the consumer of cursor {:?} catch up, or \
-                     drop that cursor with `stratalog cursors --drop`, or with `--retire` if it is log-wide",
+                     remove that cursor with `stratalog cursors --remove`, or with `--retire` if it is log-wide",
                     cursor.name
                 );
                 return Err(self.refuse(view, Refusal::Recheck(&message), &message));

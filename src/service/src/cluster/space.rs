@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use stratalog::StreamId;
-use stratalog::telemetry::report_background_error;
+use stratalog::internal::report_background_error;
 use tokio::sync::Mutex;
 use tokio::time;
 use tracing::warn;

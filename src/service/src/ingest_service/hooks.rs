@@ -1,7 +1,7 @@
 //! Lets another API that shares the log apply its rules to the calls of this one.
 
 use stratalog::StreamId;
-use stratalog::ingest::{PendingSubmit, Result};
+use stratalog::ingest::{PendingAppend, Result};
 use tonic::async_trait;
 
 use crate::error::RpcResult;
@@ -10,11 +10,11 @@ use crate::error::RpcResult;
 #[async_trait]
 pub(crate) trait Hooks: Send + Sync {
     /// Waits until a collection is ready for an append. Returns the log's
-    /// [history](stratalog::backend::Peek::history) if the append must be [confirmed](Self::confirm_append).
+    /// [history](stratalog::internal::Peek::history) if the append must be [confirmed](Self::confirm_append).
     async fn prepare_append(&self, id: StreamId) -> RpcResult<Option<String>>;
 
     /// Makes an append fail if it is no longer safe to acknowledge, because `history` ended before the commit.
-    fn confirm_append(&self, id: StreamId, pending: PendingSubmit, history: String) -> PendingSubmit;
+    fn confirm_append(&self, id: StreamId, pending: PendingAppend, history: String) -> PendingAppend;
 
     /// Records that collections are in use, which cancels their pending deletions. This may block.
     fn note_use(&self, ids: &[StreamId]) -> Result<()>;

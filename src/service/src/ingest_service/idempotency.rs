@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stratalog::ingest::Cancellation;
+use stratalog::internal::Cancellation;
 use stratalog_proto::idempotency::{RequestId, is_retry, was_sent_elsewhere};
 use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;

@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::backend::CursorUpdate;
+use stratalog::internal::CursorUpdate;
 use stratalog::{CompactOptions, ErrorKind, LogOffset, ProducerId, Retention, SeqId, StreamId, ingest};
 use stratalog_proto::{LAST_APPEND_HEADER, MAX_LISTED_COLLECTIONS};
 use tokio::sync::mpsc;
@@ -130,7 +130,7 @@ impl ingest_server::Ingest for IngestService {
             let status = ingest.status()?;
             let (copy_of, copied_upto) = status.copy_of.unwrap_or_default();
             Ok(GetStatusResponse {
-                newest_seq_id: status.newest_seq_id.0,
+                committed: status.committed.0,
                 cursors: status.cursors.into_iter().map(Into::into).collect(),
                 max_batch_records: u32::try_from(ingest.max_batch_size()).unwrap_or(u32::MAX),
                 max_batch_bytes: ingest.max_batch_bytes().min(config.limits.max_message_bytes),

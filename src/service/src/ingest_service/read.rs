@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use prost::Message as _;
-use stratalog::backend::{MAX_LIST_LEN, PageLimits, PageRequest, ReadFrom};
 use stratalog::ingest::{self, LogRecord};
+use stratalog::internal::{MAX_LIST_LEN, PageLimits, PageRequest, ReadFrom};
 use stratalog::{LogOffset, SeqId};
 use stratalog_proto::response::ResponseFormat;
 

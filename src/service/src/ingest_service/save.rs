@@ -1,7 +1,7 @@
 //! Handles `SaveCursors`.
 
 use stratalog::SeqId;
-use stratalog::backend::{Advance, MAX_LIST_LEN, Save, SaveReport, Saved};
+use stratalog::internal::{Advance, MAX_LIST_LEN, Save, SaveReport, Saved};
 use tonic::Status;
 
 use super::{Hooks, parse_collection, require_generation, reserved, to_failure};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream;
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Cancellation, Error, PendingSubmit, RecordView};
+use stratalog::ingest::{Error, PendingAppend, RecordView};
+use stratalog::internal::{AppendOptions, Cancellation};
 use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId, StreamId, StreamName};
 use stratalog_proto::record::from_wire;
 use stratalog_proto::status;
@@ -29,7 +29,7 @@ const MAX_IN_FLIGHT: usize = 1_024;
 /// A batch from a stream that is waiting for its response.
 struct InFlight {
     /// An error here rejects only this batch, not the whole stream.
-    pending: Result<PendingSubmit, Status>,
+    pending: Result<PendingAppend, Status>,
     deadline: Option<Instant>,
     received: Instant,
 }
@@ -136,7 +136,7 @@ async fn enqueue(
     hooks: &Arc<dyn Hooks>,
     request: SubmitRequest,
     token: &Cancellation,
-) -> Result<PendingSubmit, Status> {
+) -> Result<PendingAppend, Status> {
     let id = parse_collection(&request.collection)?;
     let history = hooks.prepare_append(id).await.map_err(|error| to_status(state, error))?;
     let pending = enqueue_prepared(state, id, request, token).await?;
@@ -151,7 +151,7 @@ async fn enqueue_prepared(
     id: StreamId,
     request: SubmitRequest,
     token: &Cancellation,
-) -> Result<PendingSubmit, Status> {
+) -> Result<PendingAppend, Status> {
     let reads_log = matches!(request.condition, Some(submit_request::Condition::NoneWritten(_)));
     let count = request.records.len() + request.operations.len();
     let _lock = state.push_locks.acquire(id, reads_log).await;
@@ -173,7 +173,7 @@ fn submit_batch(
     id: StreamId,
     request: &SubmitRequest,
     fail_if_full: bool,
-) -> RpcResult<PendingSubmit> {
+) -> RpcResult<PendingAppend> {
     let options = submit_options(request, fail_if_full)?;
     if !request.records.is_empty() && !request.operations.is_empty() {
         return Err(invalid_argument("records and operations are mutually exclusive"));

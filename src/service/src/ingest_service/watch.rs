@@ -106,7 +106,7 @@ async fn progress(
             let status = state.ingest.collection(id).stats()?;
             // The statuses are read at different times, so only the lowest committed SeqId is valid for all of them.
             committed = committed.min(status.committed.0);
-            if status.newest_seq_id.0 > reported {
+            if status.last_seq_id.0 > reported {
                 collections.push(Collection::new(id, &status));
             }
         }

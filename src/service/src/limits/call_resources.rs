@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::backend::Epoch;
+use stratalog::internal::Epoch;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Reservation;

@@ -9,7 +9,7 @@ use axum::http::HeaderValue;
 use axum::http::header::AUTHORIZATION;
 use axum::middleware::Next;
 use axum::response::Response;
-use stratalog::backend::Epoch;
+use stratalog::internal::Epoch;
 use stratalog_proto::epoch::{self, EPOCH_HEADER};
 use stratalog_proto::status::overloaded;
 use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, LAST_APPEND_HEADER};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::telemetry::report_background_error;
+use stratalog::internal::report_background_error;
 use tokio::{task, time};
 
 use super::producers::IdleProducers;

@@ -11,7 +11,7 @@ use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
 use stratalog::ingest::Error;
-use stratalog::telemetry::report_background_error;
+use stratalog::internal::report_background_error;
 use stratalog::{Backlog, Cursor, LogOffset, StreamId};
 
 use super::metrics::new_recorder;
@@ -58,7 +58,7 @@ pub(super) struct Stats {
     version: &'static str,
     /// The Unix time at which the first TLS certificate expires.
     certificate_expiry_seconds: Option<u64>,
-    newest_seq_id: u64,
+    committed: u64,
     /// The number of collections that hold records. This and `records` are unknown during an outage.
     collections: Option<u64>,
     records: Option<u64>,
@@ -141,7 +141,7 @@ impl Stats {
         let minutes = offsets.len().max(status.cursors.len()) as u64 / COLLECTIONS_PER_MINUTE;
         let mut backend: BTreeMap<_, _> = status.metrics.into_iter().collect();
         Ok(Stats {
-            newest_seq_id: status.newest_seq_id.0,
+            committed: status.committed.0,
             collections: Some(collections.len() as u64),
             records: Some(offsets.values().map(records).sum()),
             largest_collections: largest.collect(),
@@ -213,7 +213,7 @@ impl Stats {
             "Unix time at which a TLS certificate expires",
             self.certificate_expiry_seconds,
         );
-        set("newest_seq_id", "Newest committed SeqId", self.newest_seq_id);
+        set("committed_seq_id", "Newest committed SeqId", self.committed);
         set("collections", "Collections that hold records", self.collections);
         set("records", "Unpurged records", self.records);
         set("active_requests", "Requests and streams in progress", self.active_requests);

@@ -166,7 +166,7 @@ async fn reserved_cursors_and_attributes_require_admin_rights() {
     for token in ["w", "a"] {
         let client =
             ClientOptions::new().token(token).connect(&format!("http://{}", service.address)).unwrap();
-        for name in ["index", "compaction", stratalog::backend::CHROMA_RETENTION_CURSOR] {
+        for name in ["index", "compaction", stratalog::internal::CHROMA_RETENTION_CURSOR] {
             for error in [
                 client.collection(id).cursor(name).advance(seq_id(&client, id, 1)).err(),
                 client.collection(id).cursor(name).rollback(SeqId(0)).err(),

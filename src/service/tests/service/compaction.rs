@@ -422,7 +422,7 @@ async fn collection_that_chroma_read_before_its_deletion_is_not_offered() {
     let id = new_id();
     write(&service.ingest, &id, None);
     service.scout(&id).await;
-    service.ingest.collection(parse_id(&id)).remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
+    service.ingest.collection(parse_id(&id)).remove_attribute(stratalog::internal::CHROMA_OWNER).unwrap();
     service.ingest.delete_log(parse_id(&id)).unwrap();
     write(&service.ingest, &id, None);
     assert_eq!(service.dirty(1).await, []);
@@ -608,7 +608,7 @@ async fn collection_that_was_deleted_from_the_log_rejects_pushes_until_chroma_is
         // This proves nothing, because Chroma also reports collections that are not registered yet.
         service.report_deleted(std::slice::from_ref(&id)).await;
     }
-    service.ingest.collection(stream).remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
+    service.ingest.collection(stream).remove_attribute(stratalog::internal::CHROMA_OWNER).unwrap();
     connect(service.address).delete_log(stream).unwrap();
     assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "log_position to 5");
     // A job that was running during the deletion does not close the gap.

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use fastrand::Rng;
-use stratalog::backend::CHROMA_OWNER;
 use stratalog::ingest::{Error, Ingest};
+use stratalog::internal::CHROMA_OWNER;
 use stratalog::{Error as LogError, LogOffset, StreamId};
 use stratalog_postgres::PostgresOptions;
 use stratalog_service::chroma::log_service_client::LogServiceClient;

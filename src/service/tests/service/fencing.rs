@@ -5,8 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::backend::Epoch;
-use stratalog::ingest::{Cancellation, Error, Ingest, OperationRecord, Result};
+use stratalog::ingest::{Error, Ingest, OperationRecord, Result};
+use stratalog::internal::{Cancellation, Epoch};
 use stratalog::{Condition, Error as LogError, LogOffset, Retention, StreamId};
 use stratalog_proto::{INSTANCES_HEADER, epoch};
 use stratalog_service::v1::{GetStatusRequest, SubmitRequest};
@@ -74,7 +74,7 @@ async fn cancelled_write_does_not_follow_a_later_one() {
     let cases: [(Write, Write, &[&str]); 6] = [
         (old, new, &["first", "new"]),
         (old, |log, id| log.delete_log(id), &[]),
-        (old, |log, id| log.collection(id).purge(log.collection(id).stats()?.newest_seq_id).map(drop), &[]),
+        (old, |log, id| log.collection(id).purge(log.collection(id).stats()?.last_seq_id).map(drop), &[]),
         (old, |log, _| upsert(log, StreamId::named("other"), "new"), &["first"]),
         (|log, id| log.delete_log(id), new, &["first", "new"]),
         (
@@ -172,7 +172,7 @@ async fn first_attempt_does_not_follow_its_retry() {
     client
         .collection(id)
         .cursor("reader")
-        .advance(client.collection(id).stats().unwrap().newest_seq_id)
+        .advance(client.collection(id).stats().unwrap().last_seq_id)
         .unwrap();
     held.deliver().await;
     assert_eq!(record_ids(deployment.log(), id), ["new"]);

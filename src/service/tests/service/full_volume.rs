@@ -146,7 +146,7 @@ async fn pipelined_batches_are_known_to_be_unwritten_when_the_database_is_full()
 async fn abandoned_batch_does_not_fail_the_shutdown() {
     let service = serve(&volume()).await;
     let log = service.ingest.log().unwrap();
-    let batch = stratalog::Batch::one(&[0; 20_000]);
+    let batch = stratalog::Batch::one([0; 20_000]);
     while !matches!(log.sync(), Err(stratalog::Error::SubmitFailed { .. })) {
         drop(log.stream(StreamId::from_u128(1)).submit(&batch).unwrap());
         testkit::wait_until("the batch has left the queue", || log.stats().queued_bytes == 0);

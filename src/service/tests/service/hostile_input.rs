@@ -165,7 +165,7 @@ async fn continue_cannot_exhaust_seq_ids() {
             service.ingest.collection(StreamId::from_u128(1)).continue_at(LogOffset(next)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
     }
-    assert_eq!(service.ingest.status().unwrap().newest_seq_id.0, 0);
+    assert_eq!(service.ingest.status().unwrap().committed.0, 0);
     for _ in 0..5 {
         let id = new_id();
         client.r#continue(request(&id, limit)).await.unwrap();
@@ -269,6 +269,6 @@ async fn assert_unchanged(mut service: TestServer, populated: &str, empty: &str)
 
 /// Asserts that no request has used up SeqIds.
 fn assert_seq_ids_follow_the_clock(service: &TestServer) {
-    let newest = service.ingest.status().unwrap().newest_seq_id;
+    let newest = service.ingest.status().unwrap().committed;
     assert!(u128::from(newest.0) < std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() + 100, "{newest}");
 }

@@ -278,7 +278,7 @@ async fn invalid_condition_is_rejected() {
     service.update(&id, 3).await.unwrap();
     let third = service.ingest.collection(parse_id(&id)).seq_id_at(LogOffset(3)).unwrap().unwrap();
     let collection = service.ingest.collection(parse_id(&id));
-    collection.cursor(stratalog::backend::CHROMA_RETENTION_CURSOR).advance(third).unwrap();
+    collection.cursor(stratalog::internal::CHROMA_RETENTION_CURSOR).advance(third).unwrap();
     collection.purge(third).unwrap();
     assert_rejected(push_if(&mut service, &id, 2, &[], 9).await, Code::FailedPrecondition, "purged");
     assert_eq!(service.scout(&id).await.0, 6);

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use stratalog::backend::MIGRATED;
 use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Result};
+use stratalog::internal::MIGRATED;
 use stratalog::{Error as LogError, Log, LogOffset, Options, ProducerId, Retention, SeqId, StreamId};
 use stratalog_service::chroma::PushLogsRequest;
 use stratalog_service::migrate::{self, MigrationStats};
@@ -424,7 +424,7 @@ fn only_empty_collections_are_continued() {
     ingest.collection(ahead).continue_at(LogOffset(90)).unwrap();
     ingest.collection(consumed).cursor("old").advance(stratalog::SeqId(0)).unwrap();
     let starts = |offsets: [u64; 6], cursor: &str| {
-        let start = |next| stratalog::backend::CollectionStart {
+        let start = |next| stratalog::internal::CollectionStart {
             next: LogOffset(next),
             cursor: Some(cursor.to_owned()),
         };

@@ -4,7 +4,8 @@ use std::sync::mpsc;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, OperationRecord};
-use stratalog::{Incident, PermanentError, SeqId, Start, SubscribeOptions, SubscriptionState};
+use stratalog::internal::Incident;
+use stratalog::{PermanentError, SeqId, Start, SubscribeOptions, SubscriptionState};
 use stratalog_client::ClientOptions;
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, run_threads, wait_until, with_timeout};

@@ -609,7 +609,7 @@ async fn long_poll_leaves_a_healthy_system_database_available() {
         ingest.submit_embedding(parse_id(id), &ingest::OperationRecord::delete("a")).unwrap();
         let collection = ingest.collection(parse_id(id));
         collection.cursor(COMPACTION_CURSOR).advance(SeqId(0)).unwrap();
-        collection.set_attribute(stratalog::backend::CHROMA_OWNER, "").unwrap();
+        collection.set_attribute(stratalog::internal::CHROMA_OWNER, "").unwrap();
     }
     let mut service = TestServer::with_ingest(ingest, |config| {
         chroma.configure(config);
@@ -702,7 +702,7 @@ async fn missed_records_outlast_a_restart_until_the_position_goes_back_or_they_a
         assert_rejected(service.push(id, 1).await, Code::FailedPrecondition, "missed offsets 1 to 5");
     }
     let deleted = service.ingest.collection(parse_id(&ids[1]));
-    deleted.remove_attribute(stratalog::backend::CHROMA_OWNER).unwrap();
+    deleted.remove_attribute(stratalog::internal::CHROMA_OWNER).unwrap();
     deleted.delete().unwrap();
     let saved = service.ingest.collection(format!("{} missed offsets 1 to 5", ids[1]));
     assert_eq!(saved.read_page(LogOffset(1), 10, u64::MAX).unwrap().len(), 5);

@@ -34,7 +34,7 @@ async fn metrics_and_status_page_report_activity() {
     for line in [
         "stratalog_requests_total{method=\"Submit\",code=\"Ok\"} 2",
         "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
-        &format!("stratalog_newest_seq_id {}", service.ingest.status().unwrap().newest_seq_id),
+        &format!("stratalog_committed_seq_id {}", service.ingest.status().unwrap().committed),
         "stratalog_cursors{name=\"compaction\"} 2",
         r#"stratalog_cursors{name="a\"} 1\nb"} 1"#,
         "stratalog_cursor_lag_records{name=\"indexer\"} 2",

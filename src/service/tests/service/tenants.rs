@@ -4,7 +4,8 @@ use std::sync::{Arc, mpsc};
 
 use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, OperationRecord};
-use stratalog::{ErrorKind, Incident, Start, StreamId, SubscribeOptions};
+use stratalog::internal::Incident;
+use stratalog::{ErrorKind, Start, StreamId, SubscribeOptions};
 use stratalog_service::v1::{self, saved::Outcome};
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, wait_until};

@@ -40,9 +40,9 @@ impl Entry {
         self.has_new_deletion |=
             self.status.as_ref().is_some_and(|status| update.last_deleted > status.last_deleted);
         let status = self.status.get_or_insert_with(|| CollectionStatus::new(SeqId(0)));
-        let has_grown = update.newest_seq_id > status.newest_seq_id;
+        let has_grown = update.last_seq_id > status.last_seq_id;
         status.committed = status.committed.max(update.committed);
-        status.newest_seq_id = status.newest_seq_id.max(update.newest_seq_id);
+        status.last_seq_id = status.last_seq_id.max(update.last_seq_id);
         status.log_offsets.start = status.log_offsets.start.max(update.log_offsets.start);
         status.log_offsets.end = status.log_offsets.end.max(update.log_offsets.end);
         status.is_fork |= update.is_fork;

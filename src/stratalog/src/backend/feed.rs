@@ -10,9 +10,10 @@ use super::{
     answer_all,
 };
 use crate::hub::{BatchLimits, Feed, FeedReader};
+use crate::log::CommitObserver;
 use crate::log::metadata::claims::{Claims, CursorStore};
 use crate::outcome::{self, CollectionStatus};
-use crate::{CommitObserver, ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
+use crate::{ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
 
 /// A feed that serves the hub's non-blocking queries from a [`StatusCache`].
 #[derive(Clone)]
@@ -159,7 +160,7 @@ impl fmt::Debug for CachedFeed {
 }
 
 fn newest(status: &CollectionStatus) -> Option<(SeqId, LogOffset)> {
-    (status.newest_seq_id > SeqId(0)).then(|| (status.newest_seq_id, status.log_offsets.end.previous()))
+    (status.last_seq_id > SeqId(0)).then(|| (status.last_seq_id, status.log_offsets.end.previous()))
 }
 
 /// Reads a collection one page at a time. It keeps no state on the server, so it survives reconnects.
@@ -177,7 +178,7 @@ struct PagedReader {
 impl PagedReader {
     fn is_caught_up(&self) -> bool {
         let PageRequest { id, after, .. } = self.next;
-        after >= self.end || self.feed.cache.get(id).is_some_and(|status| status.newest_seq_id <= after)
+        after >= self.end || self.feed.cache.get(id).is_some_and(|status| status.last_seq_id <= after)
     }
 
     fn read_page(&mut self) -> Result<()> {

@@ -1,6 +1,6 @@
 //! The storage interface behind [`Ingest`](crate::ingest::Ingest), and building blocks for implementing it.
 //!
-//! Applications do not need this module. To add a storage system, implement [`Backend`] and pass it to
+//! To add a storage system to this project, implement [`Backend`] and pass it to
 //! [`Ingest::new`](crate::ingest::Ingest::new), which provides subscriptions, pull consumers, batch limits,
 //! conditions and decoding. The `stratalog-runtime` crate has a private runtime and an in-flight limit for
 //! network backends.
@@ -24,7 +24,7 @@ pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
 pub(crate) use local::LocalBackend;
 
 pub use crate::batch::AppendOptions;
-pub use crate::hub::{Interrupt, MAX_TURN};
+pub use crate::hub::Interrupt;
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
@@ -32,7 +32,7 @@ pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 pub use crate::log::metadata::cursors::log_wide_cursor_error;
 use crate::log::stats::CompactReport;
 pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, SaveReport, Saved};
-use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
+use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingAppend, Result};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
     Record, Retention, SeqId, StreamId, StreamName,
@@ -151,11 +151,11 @@ pub trait Backend: Send + Sync {
         collection: &StreamName,
         batch: &Batch,
         options: &AppendOptions,
-    ) -> Result<PendingSubmit>;
+    ) -> Result<PendingAppend>;
 
     /// Submits a batch unless it equals the newest records and none of them predates `since`, in microseconds
     /// since the Unix epoch. The default reads those records and submits conditionally.
-    fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingSubmit> {
+    fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingAppend> {
         repeats::submit(self, id, batch, since)
     }
 

@@ -4,7 +4,7 @@ use std::future;
 use std::time::Duration;
 
 use super::{AppendOptions, Backend, ConditionSupport, ReadFrom};
-use crate::outcome::{Error, PendingSubmit, Result};
+use crate::outcome::{Error, PendingAppend, Result};
 use crate::sync::Instant;
 use crate::{Appended, Batch, Condition, Error as LogError, LogOffset, StreamId};
 
@@ -19,8 +19,8 @@ pub(super) fn submit(
     id: StreamId,
     batch: &Batch,
     since: i64,
-) -> Result<PendingSubmit> {
-    let ready = |appended| PendingSubmit::new(future::ready(Ok(appended)));
+) -> Result<PendingAppend> {
+    let ready = |appended| PendingAppend::new(future::ready(Ok(appended)));
     let mut attempts = 0;
     let mut assigned_end = LogOffset(0);
     loop {

@@ -9,7 +9,7 @@
 mod control_tracker;
 mod copy;
 mod finding;
-mod inspect;
+pub(crate) mod inspect;
 mod producer_tracker;
 mod repair;
 mod salvage;
@@ -17,40 +17,44 @@ mod scan;
 mod segment_order;
 mod stream_tracker;
 
+use std::path::Path;
+
 pub(crate) use copy::verify_copy;
 pub use finding::{Finding, Progress, Severity, VerifyReport};
-#[doc(hidden)]
-pub use inspect::{Frame, InspectItem, inspect};
 pub use repair::{repair, repair_storage};
 pub use salvage::{RepairReport, ResetCursor, StreamLoss};
 
 use crate::error::{Error, Result};
-#[doc(hidden)]
-pub use crate::format::{control::Control, frame::Kind as FrameKind, segment_header::SegmentHeader};
-use crate::storage::Storage;
+use crate::storage::{DiskStorage, Storage};
 
-/// Reads every file of the log in `storage` and reports all corruption, with its position and the affected
+/// Reads every file of the log in `directory` and reports all corruption, with its position and the affected
 /// records. Calls `progress` periodically.
 ///
 /// This writes nothing and takes no lock, so it can run concurrently with a writer.
 ///
 /// # Examples
 /// ```
-/// # use stratalog::{Options, StreamId, check, storage::MemoryStorage};
-/// # use std::sync::Arc;
-/// let storage = MemoryStorage::new();
-/// let log = Options::new().open_storage(Arc::new(storage.clone()))?;
-/// log.stream(StreamId::from_u128(1)).append(["hello"])?;
-/// let report = check::verify(&storage, &mut |_| {})?;
+/// # let dir = tempfile::tempdir()?;
+/// let log = stratalog::Log::open(dir.path())?;
+/// log.stream("orders").append(["created"])?;
+/// let report = stratalog::check::verify(dir.path(), &mut |_| {})?;
 /// assert!(report.is_clean());
 /// assert_eq!(report.records, 1);
-/// # Ok::<(), stratalog::Error>(())
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
 /// # Errors
-/// Returns [`Error::NotALog`] if `storage` holds no log, [`Error::UnsupportedVersion`] if a file has a newer format,
+/// Returns [`Error::NotALog`] if `directory` holds no log, [`Error::UnsupportedVersion`] if a file has a newer format,
 /// and an I/O error if the directory cannot be listed. Corrupt and unreadable files are reported as findings.
-pub fn verify(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
+pub fn verify(directory: impl AsRef<Path>, progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
+    verify_storage(&DiskStorage::existing(directory)?, progress)
+}
+
+/// Like [`verify`], for a log on custom storage.
+///
+/// # Errors
+/// Returns the same errors as [`verify`].
+pub fn verify_storage(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
     let mut report_progress = |current| {
         progress(current);
         Ok(())

@@ -110,8 +110,8 @@ impl Subscription {
         self.hub.remove(&self.shared, Termination::Unsubscribed);
     }
 
-    /// Has the same effect as dropping the handle.
-    pub(crate) fn stop(&self) {
+    /// Ends the subscription and waits for its running callback, like dropping the handle. This is idempotent.
+    pub fn unsubscribe(&self) {
         if self.hub.feed.check_process().is_ok() {
             self.hub.stop(&self.shared);
         }
@@ -121,7 +121,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         if !self.is_detached {
-            self.stop();
+            self.unsubscribe();
         }
     }
 }

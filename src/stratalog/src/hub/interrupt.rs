@@ -13,7 +13,7 @@ thread_local! {
 
 /// The condition under which a thread stops waiting for a remote backend, whatever its deadline.
 ///
-/// A [`Cancellation`](crate::ingest::Cancellation) keeps a write from starting, but waits for its outcome. An interrupt
+/// A [`Cancellation`](crate::log::cancellation::Cancellation) keeps a write from starting, but waits for its outcome. An interrupt
 /// does the opposite: a request starts even if the interrupt is raised, and is abandoned if it takes too long.
 #[derive(Clone)]
 pub struct Interrupt {

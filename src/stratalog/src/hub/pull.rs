@@ -90,7 +90,8 @@ impl Pull {
     /// it. If the records cannot be synced, the log is poisoned and every further call fails.
     ///
     /// A consumer that started from a cursor fails with [`Error::Deleted`] once its stream has been deleted.
-    pub fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {
+    pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<Record>> {
+        let timeout = timeout.into();
         self.wait_error.take().map_or(Ok(()), Err)?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
@@ -147,8 +148,7 @@ impl Pull {
     }
 
     /// Fails with [`Error::Deleted`] if the consumer started from a cursor and its stream has since been deleted.
-    #[doc(hidden)]
-    pub fn check_not_deleted(&self) -> Result<()> {
+    pub(crate) fn check_not_deleted(&self) -> Result<()> {
         self.state.check_open()?;
         let feed = self.state.feed.as_ref();
         feed.fetch_newest(&[self.stream.id()])?;

@@ -3,17 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
-use super::{CollectionInfo, Error, Ingest, LogRecord, OperationRecord, PendingSubmit, Result};
+use super::{CollectionInfo, Error, Ingest, LogRecord, OperationRecord, PendingAppend, Result};
 use crate::backend::{
     Attributes, CollectionStart, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Peek, Save, Saved,
     answer_all,
 };
+use crate::log::CommitObserver;
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::record::decode_prefix;
-use crate::{
-    Backlog, CommitObserver, Cursor, Error as LogError, LogOffset, ProducerId, Record, SeqId, StreamId,
-    StreamName,
-};
+use crate::{Backlog, Cursor, Error as LogError, LogOffset, ProducerId, Record, SeqId, StreamId, StreamName};
 
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
 /// purge points and cursors in one frame.
@@ -24,10 +22,10 @@ const CONTINUE_CHUNK: usize = 1 << 17;
 ///
 /// Methods list only the errors that are not [common to all](Ingest#errors).
 #[derive(Debug, Clone, Copy)]
-pub struct Admin<'a>(pub(super) &'a Ingest);
+pub struct IngestAdmin<'a>(pub(super) &'a Ingest);
 
 #[allow(clippy::missing_errors_doc, reason = "common errors are documented on `Ingest`")]
-impl Admin<'_> {
+impl IngestAdmin<'_> {
     /// Returns whether status and cursor queries are served from memory, so that async code can call them.
     ///
     /// If so, [`Collection::submit`](super::Collection::submit) does not block either, provided
@@ -38,7 +36,7 @@ impl Admin<'_> {
         self.0.log().is_some_and(|log| !log.engine.source.is_read_only())
     }
 
-    /// Ensures that the writes whose [`Cancellation`](super::Cancellation) has been cancelled take effect
+    /// Ensures that the writes whose [`Cancellation`](crate::log::cancellation::Cancellation) has been cancelled take effect
     /// before this process's next successful write, or not at all.
     ///
     /// This does not block, and other writes in flight still complete. A write that has returned an error
@@ -92,7 +90,7 @@ impl Admin<'_> {
         collection: StreamId,
         records: &[OperationRecord],
         since: i64,
-    ) -> Result<PendingSubmit> {
+    ) -> Result<PendingAppend> {
         let batch = self.0.encode(&records)?;
         if batch.is_empty() {
             return self.0.collection(collection).submit(&*batch);

@@ -2,8 +2,9 @@
 
 use std::collections::HashSet;
 
-use super::{Cancellation, Error, RecordView, Result};
+use super::{Error, RecordView, Result};
 use crate::backend::{AppendOptions, Backend, ConditionSupport, ReadFrom};
+use crate::log::cancellation::Cancellation;
 use crate::sync::Instant;
 use crate::{Condition, Error as LogError, LogOffset, StreamId};
 

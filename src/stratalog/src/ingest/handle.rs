@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, slice};
 
+use super::admin::IngestAdmin;
 use super::{
-    Admin, Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus, LogRecord,
-    OperationRecord, Operations, PendingSubmit, Producer, Result, Subscriptions,
+    Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus, LogRecord,
+    OperationRecord, Operations, PendingAppend, Producer, Result, Subscriptions,
 };
 use crate::backend::{Backend, CachedFeed, LocalBackend, StatusCache};
 use crate::hub::{Feed, SharedHub};
@@ -48,7 +49,7 @@ use crate::{
 ///
 /// let ingest = Ingest::ephemeral()?;
 /// let packages = ingest.collection("packages");
-/// packages.append(&[OperationRecord::add("libc6").embedding([0.5])])?;
+/// packages.append([OperationRecord::add("libc6").embedding([0.5])])?;
 /// for entry in packages.read(..)? {
 ///     assert_eq!(entry?.record.id(), "libc6");
 /// }
@@ -93,11 +94,12 @@ impl Ingest {
         IngestOptions::new().ephemeral()
     }
 
-    /// Creates a handle for a custom backend, which must publish commits to `cache`.
+    /// Creates a handle for a remote backend, which must publish commits to `cache`.
     ///
     /// # Errors
     /// Returns [`LogError::OutOfRange`] if [`max_callback_threads`](crate::Options::max_callback_threads) is
     /// invalid. `None` selects its default.
+    #[doc(hidden)]
     pub fn new(
         backend: Arc<dyn Backend>,
         cache: Arc<StatusCache>,
@@ -288,8 +290,8 @@ impl Ingest {
     /// Returns the operations that the service and the other programs of this project need.
     #[doc(hidden)]
     #[must_use]
-    pub fn admin(&self) -> Admin<'_> {
-        Admin(self)
+    pub fn admin(&self) -> IngestAdmin<'_> {
+        IngestAdmin(self)
     }
 
     /// Returns the underlying log if it is local. It shares its subscriptions with this handle.
@@ -319,9 +321,9 @@ impl Ingest {
         self.0.backend.info().max_batch_bytes
     }
 
-    pub(super) fn deliver_on_commit(&self, collection: StreamId, pending: PendingSubmit) -> PendingSubmit {
+    pub(super) fn deliver_on_commit(&self, collection: StreamId, pending: PendingAppend) -> PendingAppend {
         let ingest = self.clone();
-        PendingSubmit::new(async move {
+        PendingAppend::new(async move {
             let appended = pending.await?;
             if let Some(last) = appended.last_seq_id() {
                 ingest.0.hub.deliver_committed(collection, last);

@@ -1,7 +1,7 @@
 //! The ingest API for a vector database, modeled on Chroma's.
 //!
-//! [`Ingest`] is the entry point. It implements [`Producer`] and [`Consumer`] on a local log or any other
-//! [backend](crate::backend). Each [`Collection`] is stored as one stream.
+//! [`Ingest`] is the entry point. It implements [`Producer`] and [`Consumer`] on a local log, the log service or
+//! PostgreSQL. Each [`Collection`] is stored as one stream.
 //!
 //! An [`OperationRecord`] describes one change to a collection. [`OperationRecord::encode_into`] serializes
 //! it, and [`RecordView::decode`] validates the bytes and reads them in place. With the `json` feature,
@@ -27,34 +27,35 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod admin;
+pub(crate) mod admin;
 mod collection;
 mod condition;
 mod cursor;
 mod handle;
 #[cfg(feature = "json")]
-mod json;
+pub(crate) mod json;
 mod operations;
 mod options;
+mod pull;
 mod subscriptions;
 mod traits;
 
-pub use crate::log::cancellation::Cancellation;
-pub use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result};
+pub use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingAppend, Result};
 pub use crate::record::{
     DecodeError, DuplicateKeyError, Embedding, EmbeddingRef, EmbeddingView, EncodeError, Encoding, LogRecord,
     MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES, Metadata, MetadataValue,
     MetadataView, NotARecord, Operation, OperationRecord, OperationRef, RECORD_VERSION, RecordView,
     SparseVector, SparseVectorError, ValueView,
 };
-#[doc(hidden)]
-pub use admin::Admin;
 pub use collection::{Collection, LogRecords};
 pub use cursor::CollectionCursor;
 pub use handle::Ingest;
 #[cfg(feature = "json")]
-pub use json::{Envelope, JsonError, JsonLine, parse_line, parse_metadata, write_line, write_metadata};
+pub use json::{Envelope, JsonError, JsonLine, parse_line, write_line};
 pub use operations::Operations;
 pub use options::IngestOptions;
+#[cfg(feature = "async")]
+pub use pull::BatchStream;
+pub use pull::Pull;
 pub use subscriptions::{CollectionProgress, Subscriptions};
 pub use traits::{Consume, Consumer, Producer};

@@ -24,23 +24,25 @@ impl Batch {
     }
 }
 
-/// The records of one append to a collection: a reference to a slice, array or vector of [`OperationRecord`]s,
-/// or a [`Batch`] of [encoded](Batch::encode) ones.
+/// The records of one append to a collection: a slice, array or vector of [`OperationRecord`]s, or a [`Batch`] of
+/// [encoded](Batch::encode) ones.
+///
+/// This trait is sealed, so other crates cannot implement it.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a sequence of operation records",
-    note = "pass `&[record]`, `&records` or a `Batch`"
+    note = "pass `[record]`, `&records` or a `Batch`"
 )]
-pub trait Operations {
+pub trait Operations: Encode {}
+
+/// The methods of [`Operations`]. Other crates cannot name this trait, which seals that one.
+pub trait Encode {
     /// Returns the number of records, so that an oversized batch is rejected before it is encoded.
-    #[doc(hidden)]
     fn count(&self) -> usize;
 
     /// Returns the records as a batch, without copying them if they already are one.
-    #[doc(hidden)]
     fn to_batch(&self) -> Result<Cow<'_, Batch>>;
 
     /// Returns the options that replace the batch's own.
-    #[doc(hidden)]
     fn options(&self) -> Option<&AppendOptions> {
         None
     }
@@ -48,7 +50,9 @@ pub trait Operations {
 
 macro_rules! impl_operations {
     ($to_batch:expr => $({$($generics:tt)*} $type:ty),*) => {$(
-        impl<$($generics)*> Operations for $type {
+        impl<$($generics)*> Operations for $type {}
+
+        impl<$($generics)*> Encode for $type {
             fn count(&self) -> usize {
                 self.len()
             }
@@ -62,6 +66,7 @@ macro_rules! impl_operations {
 
 impl_operations!(borrow => {} Batch, {} &Batch);
 impl_operations!(encode => {} &[OperationRecord], {} &Vec<OperationRecord>, {const N: usize} &[OperationRecord; N]);
+impl_operations!(encode => {} Vec<OperationRecord>, {const N: usize} [OperationRecord; N]);
 
 fn borrow(batch: &Batch) -> Result<Cow<'_, Batch>> {
     Ok(Cow::Borrowed(batch))
@@ -71,7 +76,10 @@ fn encode(records: &impl AsRef<[OperationRecord]>) -> Result<Cow<'_, Batch>> {
     Batch::encode(records.as_ref()).map(Cow::Owned)
 }
 
-impl<T: Operations> Operations for (T, &AppendOptions) {
+#[doc(hidden)]
+impl<T: Operations> Operations for (T, &AppendOptions) {}
+
+impl<T: Operations> Encode for (T, &AppendOptions) {
     fn count(&self) -> usize {
         self.0.count()
     }

@@ -5,5 +5,5 @@ mod pending;
 mod status;
 
 pub use error::{Error, Result};
-pub use pending::PendingSubmit;
+pub use pending::PendingAppend;
 pub use status::{CollectionInfo, CollectionStatus, IngestStatus};

@@ -12,22 +12,25 @@ use crate::sync::thread::{self, Thread};
 
 /// A batch in flight. Await it on any executor, or block with [`wait`](Self::wait).
 ///
+/// This is the counterpart of a [stream's `PendingAppend`](crate::PendingAppend) for a collection, on any backend.
+///
 /// Dropping it cancels the batch only if `append_async` has yet to pass that to the backend. Otherwise the batch
 /// still precedes this process's later writes to the collection.
 /// It keeps the log open, even after the last handle is dropped. Its waker should only schedule a task, as
 /// ordinary executors do. A local log refuses writes from a waker.
 #[must_use = "a batch is not known to be committed until `wait` or `.await` succeeds"]
-pub struct PendingSubmit {
+pub struct PendingAppend {
     future: Pin<Box<dyn Future<Output = Result<Appended>> + Send>>,
 }
 
-impl PendingSubmit {
+impl PendingAppend {
     /// Wraps a future that completes when the batch is committed.
     ///
     /// Wrap a tokio future in `tokio::task::unconstrained`. A task may call [`wait`](Self::wait), and its
     /// cooperative budget is not refilled while it blocks.
+    #[doc(hidden)]
     pub fn new(future: impl Future<Output = Result<Appended>> + Send + 'static) -> Self {
-        PendingSubmit { future: Box::pin(future) }
+        PendingAppend { future: Box::pin(future) }
     }
 
     /// Blocks until the batch is committed.
@@ -55,7 +58,7 @@ impl Wake for Unpark {
     }
 }
 
-impl Future for PendingSubmit {
+impl Future for PendingAppend {
     type Output = Result<Appended>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -63,8 +66,8 @@ impl Future for PendingSubmit {
     }
 }
 
-impl fmt::Debug for PendingSubmit {
+impl fmt::Debug for PendingAppend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PendingSubmit").finish_non_exhaustive()
+        f.debug_struct("PendingAppend").finish_non_exhaustive()
     }
 }

@@ -11,7 +11,7 @@ pub struct CollectionStatus {
     /// The status includes every record up to this SeqId, which may belong to another collection.
     pub committed: SeqId,
     /// The SeqId of the newest record, even if it was purged, or 0 if there has never been one.
-    pub newest_seq_id: SeqId,
+    pub last_seq_id: SeqId,
     /// The log offsets of the unpurged records. The end is the next offset to be assigned.
     pub log_offsets: Range<LogOffset>,
     /// The purge point, if the collection has ever been purged.
@@ -26,12 +26,13 @@ pub struct CollectionStatus {
 
 impl CollectionStatus {
     /// Creates the status of a collection that has never held a record.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(committed: SeqId) -> Self {
         let log_offsets = LogOffset(1)..LogOffset(1);
         CollectionStatus {
             committed,
-            newest_seq_id: SeqId(0),
+            last_seq_id: SeqId(0),
             log_offsets,
             purged: None,
             is_fork: false,
@@ -40,17 +41,19 @@ impl CollectionStatus {
     }
 
     /// Creates the status of an unpurged collection from the position of its newest record.
+    #[doc(hidden)]
     #[must_use]
     pub fn ending_at(seq_id: SeqId, log_offset: LogOffset) -> Self {
         let log_offsets = LogOffset(1)..log_offset.next();
-        CollectionStatus { newest_seq_id: seq_id, log_offsets, ..CollectionStatus::new(seq_id) }
+        CollectionStatus { last_seq_id: seq_id, log_offsets, ..CollectionStatus::new(seq_id) }
     }
 
     /// Returns whether `other` reflects a write that this status does not.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_behind(&self, other: &CollectionStatus) -> bool {
         self.committed < other.committed
-            || self.newest_seq_id < other.newest_seq_id
+            || self.last_seq_id < other.last_seq_id
             || self.log_offsets.start < other.log_offsets.start
             || self.log_offsets.end < other.log_offsets.end
             || self.last_deleted < other.last_deleted
@@ -71,6 +74,7 @@ pub struct CollectionInfo {
 
 impl CollectionInfo {
     /// Creates an entry.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(id: StreamId, name: Option<String>, status: CollectionStatus) -> Self {
         CollectionInfo { id, name, status }
@@ -88,7 +92,7 @@ impl CollectionInfo {
 #[non_exhaustive]
 pub struct IngestStatus {
     /// The highest committed SeqId in any collection, or 0 if there is none.
-    pub newest_seq_id: SeqId,
+    pub committed: SeqId,
     /// The active subscriptions, and the last 16,384 that have terminated without being unsubscribed.
     pub subscriptions: Vec<SubscriptionStatus>,
     /// The cursors of all collections, and the log-wide ones, whose stream is [`StreamId::ALL`].

@@ -35,8 +35,8 @@ pub enum Operation {
 
 impl Operation {
     /// All operations, ordered by code.
-    pub const ALL: [Operation; 5] =
-        [Operation::Add, Operation::Update, Operation::Upsert, Operation::Delete, Operation::BackfillFn];
+    pub const ALL: &[Operation] =
+        &[Operation::Add, Operation::Update, Operation::Upsert, Operation::Delete, Operation::BackfillFn];
 
     /// Returns the numeric code used in the binary format.
     #[must_use]
@@ -65,7 +65,7 @@ impl Operation {
     /// Parses a [`name`](Operation::name), ignoring case.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|operation| operation.name().eq_ignore_ascii_case(name))
+        Self::ALL.iter().copied().find(|operation| operation.name().eq_ignore_ascii_case(name))
     }
 }
 
@@ -241,6 +241,7 @@ impl<'a> From<&'a Embedding> for EmbeddingRef<'a> {
 /// assert_eq!(record.encoding, Some(Encoding::Float32));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct OperationRecord {
     /// The record's ID within its collection.
     pub id: String,
@@ -396,6 +397,7 @@ impl OperationRecord {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
 pub struct OperationRef<'a> {
     /// See [`OperationRecord::id`].
     pub id: &'a str,

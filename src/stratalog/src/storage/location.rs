@@ -48,7 +48,7 @@ impl<'a> Location<'a> {
     /// # Examples
     ///
     /// ```
-    /// use stratalog::Location;
+    /// use stratalog::internal::Location;
     ///
     /// assert!(matches!(Location::parse("data/log"), Ok(Location::Directory(_))));
     /// assert!(matches!(Location::parse("host=db dbname=log"), Ok(Location::Postgres(_))));

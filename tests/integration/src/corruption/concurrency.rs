@@ -18,7 +18,7 @@ fn fill_segments(log: &Log) -> SeqId {
     // This record pins one segment between those that are freed.
     log.stream(stream(2)).append(["stays"]).unwrap();
     for n in 0..64 {
-        last = log.stream(stream(1)).append(Batch::one(&testkit::payload(n, len))).unwrap().first_seq_id;
+        last = log.stream(stream(1)).append(Batch::one(testkit::payload(n, len))).unwrap().first_seq_id;
     }
     last
 }
@@ -140,7 +140,7 @@ fn verify_ignores_concurrently_freed_segments() {
     for (window, timing) in cases() {
         let (_log, counter, storage) = racing_writer(window, timing);
         counter.start();
-        let report = check::verify(&storage, &mut |_| {}).unwrap();
+        let report = check::verify_storage(&storage, &mut |_| {}).unwrap();
         assert!(report.is_clean(), "{window:?} {timing:?}: {:#?}", report.findings);
     }
 }

@@ -4,9 +4,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use stratalog::backend::CollectionStart;
-use stratalog::check::{Frame, FrameKind, InspectItem, Severity};
+use stratalog::check::Severity;
 use stratalog::ingest::IngestOptions;
+use stratalog::internal::{CollectionStart, Frame, FrameKind, InspectItem};
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Cursor, Log, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId};
 use testkit::{idempotent, inspect, segment_frames, with_options, with_timeout};
@@ -71,7 +71,7 @@ const STREAMS: u64 = 5;
 
 fn read_state(storage: &MemoryStorage) -> LogState {
     let log = open(storage).unwrap();
-    let records = log.reader(..).unwrap().filter_map(Result::ok).collect();
+    let records = log.read(..).unwrap().filter_map(Result::ok).collect();
     let purged = (0..STREAMS).map(|n| log.stream(stream(n)).purge_point()).collect();
     LogState { cursors: log.cursors(), purged, records }
 }
@@ -377,10 +377,10 @@ fn purge_is_idempotent() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 1..=3u64 {
-        log.stream(stream(1)).append(Batch::one(&n.to_le_bytes())).unwrap();
+        log.stream(stream(1)).append(Batch::one(n.to_le_bytes())).unwrap();
     }
     for n in 4..=9u64 {
-        log.stream(stream(2)).append(Batch::one(&n.to_le_bytes())).unwrap();
+        log.stream(stream(2)).append(Batch::one(n.to_le_bytes())).unwrap();
     }
     log.stream(stream(1)).append(["tenth"]).unwrap();
     let first_purge = log.stream(stream(1)).purge(SeqId(9)).unwrap();

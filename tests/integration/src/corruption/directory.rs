@@ -118,7 +118,7 @@ fn unsynced_append_to_removed_directory_fails_eventually() {
         let log = Options::new().durability(durability).witness_delay(idle).open(&path).unwrap();
         append(&log, 0);
         remove_directory(&path);
-        let append = |_| log.stream(stream(1)).append(Batch::one(&vec![7; bytes]));
+        let append = |_| log.stream(stream(1)).append(Batch::one(vec![7; bytes]));
         let errors: Vec<_> = (0..100).filter_map(|n| append(n).err()).collect();
         assert!(errors.len() >= 36, "{durability:?}, {bytes} bytes: {} acknowledged", 100 - errors.len());
         assert!(errors.iter().all(|error| error.to_string().contains("removed")), "{errors:?}");
@@ -284,7 +284,7 @@ fn write_to_sparse_or_reflinked_copy_under_load() {
 fn write_to_copy(copy: &Path) {
     if let Ok(other) = options().open(copy) {
         for _ in 0..40 {
-            other.stream(stream(3)).append(Batch::one(&vec![3; 2000])).unwrap();
+            other.stream(stream(3)).append(Batch::one(vec![3; 2000])).unwrap();
         }
         other.close().unwrap();
     }

@@ -236,9 +236,10 @@ fn verify_and_repair_reject_newer_segment_version() {
         // Change the checksum too, or the new version would be recognized as a flipped bit.
         flip_bit(&corrupt, &name, 12 * 8);
         let before = image(&corrupt);
-        for error in
-            [stratalog::check::verify(&corrupt, &mut |_| {}).unwrap_err(), repair(&corrupt).unwrap_err()]
-        {
+        for error in [
+            stratalog::check::verify_storage(&corrupt, &mut |_| {}).unwrap_err(),
+            repair(&corrupt).unwrap_err(),
+        ] {
             assert!(matches!(&error, Error::UnsupportedVersion { file, .. } if *file == name), "{error}");
         }
         assert_eq!(image(&corrupt), before);
@@ -323,7 +324,7 @@ fn unknown_files_are_reported_and_untouched() {
 
     let foreign = MemoryStorage::new();
     write(&foreign, "notes.txt", b"foreign");
-    for error in [check::verify(&foreign, &mut |_| {}).map(|_| ()), repair(&foreign).map(|_| ())] {
+    for error in [check::verify_storage(&foreign, &mut |_| {}).map(|_| ()), repair(&foreign).map(|_| ())] {
         assert!(matches!(error, Err(Error::NotALog { .. })), "{error:?}");
     }
     assert_eq!(file_names(&foreign, ""), ["notes.txt"]);
@@ -367,7 +368,7 @@ fn non_regular_file_is_reported() {
             let error = options().open(dir.path()).map(|_| ()).unwrap_err();
             assert!(error.to_string().contains(&entry.name), "{error}");
             let disk: Arc<dyn Storage> = Arc::new(DiskStorage::existing(dir.path()).unwrap());
-            let report = check::verify(disk.as_ref(), &mut |_| {}).unwrap();
+            let report = check::verify_storage(disk.as_ref(), &mut |_| {}).unwrap();
             assert!(
                 !report.is_clean()
                     && report
@@ -389,7 +390,7 @@ fn verify_and_repair_work_on_disk() {
     let expected = read_all(&log);
     let disk: Arc<dyn Storage> = Arc::new(DiskStorage::existing(dir.path()).unwrap());
     // Verification works while the log is open, but repair does not.
-    let report = check::verify(disk.as_ref(), &mut |_| {}).unwrap();
+    let report = check::verify_storage(disk.as_ref(), &mut |_| {}).unwrap();
     assert!(report.is_clean() && report.records == expected.len() as u64, "{:#?}", report.findings);
     assert!(matches!(repair_directory(dir.path()), Err(Error::Locked { .. })));
     log.close().unwrap();
@@ -397,7 +398,7 @@ fn verify_and_repair_work_on_disk() {
     flip_bit(disk.as_ref(), &frame.file, frame.records[0].start * 8);
     let mut last = 0;
     let mut steps = 0;
-    let report = check::verify(disk.as_ref(), &mut |progress| {
+    let report = check::verify_storage(disk.as_ref(), &mut |progress| {
         assert!(progress.done >= last && progress.done <= progress.total, "{progress:?}");
         (last, steps) = (progress.done, steps + 1);
     })

@@ -47,7 +47,7 @@ fn repair_keeps_intact_records_before_headerless_segment() {
     let storage = MemoryStorage::new();
     let log = open_unsynced(&storage);
     let mut batch = Batch::new();
-    (0..3).for_each(|k| batch.push(&payload(k * 7 + 90)));
+    (0..3).for_each(|k| batch.push(payload(k * 7 + 90)));
     let mut last_of_first = 0;
     while segments(&storage).len() < 2 {
         last_of_first = log.committed().0;
@@ -76,7 +76,7 @@ fn lost_records_stay_gone_after_segment_is_freed() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     let mut batch = Batch::new();
-    (0..9).for_each(|k| batch.push(&payload(k * 5 + 90)));
+    (0..9).for_each(|k| batch.push(payload(k * 5 + 90)));
     let mut lost = None;
     while segments(&storage).len() < 5 {
         log.stream(stream(0)).append(&batch).unwrap();

@@ -29,7 +29,7 @@ fn torn_record_of_fake_headers_is_recovered_quickly() {
     let options = Options::new().witness_delay(Duration::from_secs(3600));
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
     log.stream(stream(1)).append(batch(0, 3, 100)).unwrap();
-    log.stream(stream(1)).append(Batch::one(&fake_frame_headers(12 << 20))).unwrap();
+    log.stream(stream(1)).append(Batch::one(fake_frame_headers(12 << 20))).unwrap();
     let crashed = storage.copy().unwrap();
     drop(log);
     let last = crashed.open(&segments(&crashed).pop().unwrap(), Access::Write).unwrap();
@@ -66,7 +66,7 @@ fn frame_with_large_table_proves_earlier_frames_durable() {
     let result = options.open_storage(Arc::new(crashed));
     assert!(result.is_err_and(|error| error.is_corruption()));
     corrupt_header(&storage);
-    let results: Vec<_> = log.reader(..).unwrap().collect();
+    let results: Vec<_> = log.read(..).unwrap().collect();
     assert_eq!(results.iter().filter(|record| record.is_err()).count(), 1);
     assert_eq!(results.iter().filter(|record| record.is_ok()).count(), 5_001);
 }
@@ -104,7 +104,7 @@ fn append_small_frames(log: &Log) {
     for n in 0..BATCHES {
         let mut batch = Batch::new();
         for k in 0..1 + n % 3 {
-            batch.push(&(n * 10 + k).to_le_bytes());
+            batch.push((n * 10 + k).to_le_bytes());
         }
         log.stream(stream(n % 2)).append(&batch).unwrap();
     }

@@ -60,8 +60,7 @@ fn assert_losses(log: &Log, records: &[Record], lost: &[usize], context: &str) {
         let context = format!("{context}, lost {lost:?}, resuming at record {index}");
         let range = (Bound::Excluded(records[index - 1].seq_id), Bound::Unbounded);
         let expected = (!lost.contains(&index)).then_some(records[index].seq_id);
-        for reader in
-            [log.stream(stream(KEPT)).read(range).unwrap(), log.reader(range).unwrap().skip_purged()]
+        for reader in [log.stream(stream(KEPT)).read(range).unwrap(), log.read(range).unwrap().skip_purged()]
         {
             assert_eq!(first_kept(reader, &context), expected, "{context}");
         }

@@ -18,7 +18,7 @@ fn open_results(directory: &Path) -> [Result<(), Error>; 4] {
     let storage: Arc<dyn Storage> = Arc::new(DiskStorage::existing(directory).unwrap());
     [
         options().open_read_only(directory).map(drop),
-        check::verify(storage.as_ref(), &mut |_| {}).map(drop),
+        check::verify_storage(storage.as_ref(), &mut |_| {}).map(drop),
         repair_directory(directory),
         options().open(directory).and_then(|log| log.close()),
     ]

@@ -46,7 +46,7 @@ fn freed_merged_segment_does_not_supersede_its_sources() {
     _ = repair(&repaired).unwrap();
     for storage in [crashed, repaired] {
         // After repair, the SeqId of the purge record is reported as gone.
-        let reader = open(&storage).unwrap().reader(..).unwrap();
+        let reader = open(&storage).unwrap().read(..).unwrap();
         assert_eq!(reader.filter_map(Result::ok).collect::<Vec<_>>(), expected);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stratalog::check::InspectItem;
+use stratalog::internal::InspectItem;
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Batch, Log, Maintenance, Options, Record, SeqId, StreamId};
 use testkit::{inspect, is_recycled, sized};
@@ -28,7 +28,7 @@ fn recycled_log(len: impl Fn(u64) -> usize) -> (MemoryStorage, Vec<Record>) {
     let stream = StreamId::from_u128(1);
     for n in 0_u64.. {
         let mut batch = Batch::new();
-        batch.push(&vec![n as u8 | 1; len(n)]);
+        batch.push(vec![n as u8 | 1; len(n)]);
         log.run_maintenance().unwrap();
         let seq_id = log.stream(stream).append(&batch).unwrap().last_seq_id().unwrap();
         if n % 100 == 99 {
@@ -147,7 +147,7 @@ fn open_removes_unused_recycled_files() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     let stream = StreamId::from_u128(1);
-    let append = |log: &Log| log.stream(stream).append(Batch::one(&[1; LEN])).unwrap().last_seq_id().unwrap();
+    let append = |log: &Log| log.stream(stream).append(Batch::one([1; LEN])).unwrap().last_seq_id().unwrap();
     let mut last = SeqId(0);
     (0..400).for_each(|_| last = append(&log));
     log.stream(stream).purge(SeqId(last.0 - 200)).unwrap();

@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use stratalog::check::{self, FrameKind, Severity, VerifyReport};
+use stratalog::check::{self, Severity, VerifyReport};
+use stratalog::internal::FrameKind;
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Error, Log, LogOffset, Options, Record, SeqId, StreamId};
 use testkit::segment_frames;
@@ -51,7 +52,7 @@ pub(super) fn open(storage: &MemoryStorage) -> stratalog::Result<Log> {
 }
 
 pub(super) fn verify(storage: &dyn Storage) -> VerifyReport {
-    check::verify(storage, &mut |_| {}).unwrap()
+    check::verify_storage(storage, &mut |_| {}).unwrap()
 }
 
 /// Asserts that the log in `directory` passes verification and contains exactly `expected`.
@@ -74,7 +75,7 @@ pub(super) fn payload(n: u64) -> Vec<u8> {
 /// Appends one batch of `count` records to stream `n` and returns its last SeqId.
 pub(super) fn append_records(log: &Log, n: u64, count: u64) -> SeqId {
     let mut batch = Batch::new();
-    (0..count).for_each(|k| batch.push(&payload(k * 5 + 90)));
+    (0..count).for_each(|k| batch.push(payload(k * 5 + 90)));
     log.stream(stream(n)).append(&batch).unwrap().last_seq_id().unwrap()
 }
 
@@ -82,7 +83,7 @@ pub(super) fn append_records(log: &Log, n: u64, count: u64) -> SeqId {
 pub(super) fn append(log: &Log, n: u64) {
     let mut batch = Batch::new();
     for k in 0..1 + (n * 5) % 7 {
-        batch.push(&payload(n * 10 + k));
+        batch.push(payload(n * 10 + k));
     }
     log.stream(stream((n * 7) % 5)).append(&batch).unwrap();
 }
@@ -222,7 +223,7 @@ pub(super) fn records_in(storage: &MemoryStorage) -> Vec<Record> {
 
 /// Reads the whole log, continuing past errors.
 pub(super) fn scan_log(log: &Log) -> ScanResult {
-    ScanResult::collect(log.reader(..).unwrap())
+    ScanResult::collect(log.read(..).unwrap())
 }
 
 /// The records and errors returned by a reader.
@@ -256,7 +257,7 @@ pub(super) fn assert_only_lost(
 ) {
     let remaining: Vec<&Record> =
         expected.iter().filter(|record| !affected.contains(&record.seq_id.0)).collect();
-    let scan = ScanResult::collect(log.reader(..).unwrap());
+    let scan = ScanResult::collect(log.read(..).unwrap());
     assert_eq!(scan.records.iter().collect::<Vec<_>>(), remaining, "{context}: reading all");
     assert!(affected.is_empty() || !scan.errors.is_empty(), "{context}: reading all returned no error");
     let is_expected_error =
@@ -329,7 +330,7 @@ pub(super) fn assert_repaired(
         assert_eq!((read.seq_id, &read.payload[..]), (appended.first_seq_id, &b"later"[..]), "{context}");
     }
     let next = SeqId(expected.len() as u64 + 1);
-    assert_eq!(log.reader(next..).unwrap().filter_map(Result::ok).count(), 5, "{context}");
+    assert_eq!(log.read(next..).unwrap().filter_map(Result::ok).count(), 5, "{context}");
     assert_eq!(log.stream(stream(0)).record(LogOffset(1_000_000)).unwrap(), None, "{context}");
     log.close().unwrap();
     assert_clean(storage, &format!("{context}, after appends"));

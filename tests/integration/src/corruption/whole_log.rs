@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use stratalog::backend::AppendOptions;
-use stratalog::check::{Finding, FrameKind, Severity, VerifyReport};
+use stratalog::check::{Finding, Severity, VerifyReport};
+use stratalog::internal::{AppendOptions, FrameKind};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     Batch, Cursor, Durability, Error, Log, LogOffset, Options, ProducerId, PurgePoint, Record, SeqId, check,
@@ -178,7 +178,7 @@ impl Case<'_> {
     /// Verifies, opens and reads the corrupt image, and panics if a guarantee is violated.
     fn classify(&self, corrupt: &Image) -> Effect {
         let storage = in_memory(corrupt);
-        let report = match check::verify(&storage, &mut |_| ()) {
+        let report = match check::verify_storage(&storage, &mut |_| ()) {
             // Damage to both the version and the checksum looks like a newer format.
             Err(error @ Error::UnsupportedVersion { .. }) => {
                 assert!(

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fastrand::Rng;
-use stratalog::backend::CollectionStart;
 use stratalog::ingest::IngestOptions;
+use stratalog::internal::CollectionStart;
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
 use stratalog::{Appended, Batch, CompactOptions, Log, LogOffset, SeqId, check};
 use testkit::{manual_options, payload, read_files, sampled_tests, stream};
@@ -191,7 +191,7 @@ impl State {
             let n = (0..2u64).find(|n| stream((*n).into()) == cursor.stream).unwrap();
             state.cursors.insert(n, cursor.log_offset.0);
         }
-        let log_seq_ids: Vec<u64> = log.reader(..).unwrap().map(|record| record.unwrap().seq_id.0).collect();
+        let log_seq_ids: Vec<u64> = log.read(..).unwrap().map(|record| record.unwrap().seq_id.0).collect();
         let stream_seq_ids: BTreeSet<u64> = state.records.values().map(|(seq, _)| *seq).collect();
         // Stream 1 is the fork. A log reader returns its inherited records only until the source is purged.
         let is_in_log = |seq: &u64| log_seq_ids.binary_search(seq).is_ok();
@@ -230,14 +230,14 @@ fn run(program: &[Step], call: u64) -> Run {
         match step {
             Step::Append(n, count, len) => {
                 let mut batch = Batch::new();
-                (number..number + count).for_each(|k| batch.push(&payload(k, len)));
+                (number..number + count).for_each(|k| batch.push(payload(k, len)));
                 let appended = log.stream(stream(n.into())).append(&batch).unwrap();
                 state.append(n, &appended, number, len);
                 number += count;
             }
             Step::AppendPair(first, second) => {
                 let submit = |n: u64, len| {
-                    log.stream(stream(n.into())).submit(Batch::one(&payload(number + n, len))).unwrap()
+                    log.stream(stream(n.into())).submit(Batch::one(payload(number + n, len))).unwrap()
                 };
                 let pending = [submit(0, first), submit(1, second)];
                 state.append(0, &pending[0].tentative().unwrap(), number, first);
@@ -360,7 +360,7 @@ fn check_recovery(disk: &SimulatedStorage, states: &[State], acknowledged: u64, 
 
 fn check_second_power_cut(disk: &SimulatedStorage, states: &[State], acknowledged: u64, context: &str) {
     let image = disk.after_power_cut(Survives::Nothing, 0);
-    let report = check::verify(&image, &mut |_| ()).unwrap();
+    let report = check::verify_storage(&image, &mut |_| ()).unwrap();
     assert!(report.is_clean(), "{context}: {report:#?}");
     let log = try_open(&image).unwrap_or_else(|error| panic!("{context}, second power cut: {error}"));
     for n in 0..2u64 {
@@ -379,7 +379,7 @@ fn check_second_power_cut(disk: &SimulatedStorage, states: &[State], acknowledge
     let is_allowed = allowed_states(states, acknowledged).contains(&actual);
     assert!(is_allowed, "{context}, second power cut: {acknowledged} steps acknowledged, found {actual:#?}");
     log.close().unwrap();
-    let report = check::verify(&image, &mut |_| ()).unwrap();
+    let report = check::verify_storage(&image, &mut |_| ()).unwrap();
     assert!(report.is_clean(), "{context}, closed: {report:#?}");
 }
 

@@ -44,7 +44,7 @@ fn is_complete(image: &SimulatedStorage, records: &[Record], context: &str) -> b
                 records.len()
             );
             assert_eq!(copy.cursors().len(), 1, "{context}");
-            let report = check::verify(image, &mut |_| {}).unwrap();
+            let report = check::verify_storage(image, &mut |_| {}).unwrap();
             assert!(report.is_clean(), "{context}: {:#?}", report.findings);
             true
         }

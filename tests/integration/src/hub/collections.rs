@@ -34,7 +34,7 @@ fn thread_limit_of_the_log_applies_to_collections() {
         release
     };
     let releases: Vec<_> = (0..6).map(subscribe).collect();
-    ingest.collection("c").append(&records(1)).unwrap();
+    ingest.collection("c").append(records(1)).unwrap();
 
     let waiting = || ingest.status().unwrap().subscriptions.iter().filter(|s| s.waiting_for_worker).count();
     wait_until("one callback runs and five wait", || (entered.load(Ordering::SeqCst), waiting()) == (1, 5));
@@ -58,7 +58,7 @@ fn stream_and_collection_cannot_advance_the_same_cursor() {
 fn closing_the_log_waits_for_a_collections_callback_and_stores_its_cursor() {
     let directory = tempfile::tempdir().unwrap();
     let ingest = Ingest::open(directory.path()).unwrap();
-    ingest.collection("c").append(&records(3)).unwrap();
+    ingest.collection("c").append(records(3)).unwrap();
     let (entered_tx, entered) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let subscription = ingest.collection("c").subscribe(advancing(), move |_| {
@@ -72,7 +72,7 @@ fn closing_the_log_waits_for_a_collections_callback_and_stores_its_cursor() {
     let log = ingest.log().unwrap().clone();
     let closing = thread::spawn(move || log.close());
     // This shows that the close has begun.
-    assert!(matches!(idle.next_batch(Some(TIMEOUT)), Err(Error::Closed)));
+    assert!(matches!(idle.next_batch(TIMEOUT), Err(stratalog::ingest::Error::Log(Error::Closed))));
     release.send(()).unwrap();
     closing.join().unwrap().unwrap();
 
@@ -84,7 +84,7 @@ fn closing_the_log_waits_for_a_collections_callback_and_stores_its_cursor() {
 fn forced_close_does_not_wait_for_a_callback_or_store_its_cursor() {
     let directory = tempfile::tempdir().unwrap();
     let ingest = Ingest::open(directory.path()).unwrap();
-    ingest.collection("c").append(&records(3)).unwrap();
+    ingest.collection("c").append(records(3)).unwrap();
     let (entered_tx, entered) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let subscription = ingest.collection("c").subscribe(advancing(), move |_| {

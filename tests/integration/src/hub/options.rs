@@ -20,7 +20,7 @@ fn log_with_sizes(sizes: &[usize]) -> Log {
     let log = memory_log();
     for sizes in sizes.chunks(3) {
         let mut batch = Batch::new();
-        sizes.iter().for_each(|size| batch.push(&vec![7; *size]));
+        sizes.iter().for_each(|size| batch.push(vec![7; *size]));
         log.stream(stream(1)).append(&batch).unwrap();
     }
     log

@@ -36,10 +36,13 @@ fn cursor_survives_snapshot_and_repair() {
     ingest.snapshot(snapshot.path()).unwrap();
     ingest.close().unwrap();
     assert!(
-        check::verify(&stratalog::storage::DiskStorage::existing(source.path()).unwrap(), &mut |_| ())
-            .unwrap()
-            .findings
-            .is_empty()
+        check::verify_storage(
+            &stratalog::storage::DiskStorage::existing(source.path()).unwrap(),
+            &mut |_| ()
+        )
+        .unwrap()
+        .findings
+        .is_empty()
     );
     for (name, mut bytes) in testkit::files(source.path()) {
         if let Some(position) = bytes.windows(13).position(|window| window == b"to be damaged") {

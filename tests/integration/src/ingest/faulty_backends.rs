@@ -7,13 +7,13 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::backend::AppendOptions;
 use stratalog::ingest::{
-    Consume, Embedding, Error, Ingest, IngestOptions, LogRecord, OperationRecord, PendingSubmit, Result,
+    Consume, Embedding, Error, Ingest, IngestOptions, LogRecord, OperationRecord, PendingAppend, Pull, Result,
 };
+use stratalog::internal::AppendOptions;
 use stratalog::{
-    Appended, Cursor, Delivery, Options, PermanentError, Pull, PullOptions, PurgePoint, SeqId, Start,
-    StreamId, SubscribeOptions, SubscriptionId,
+    Appended, Cursor, Delivery, Options, PermanentError, PullOptions, PurgePoint, SeqId, Start, StreamId,
+    SubscribeOptions, SubscriptionId,
 };
 use testkit::conformance::{self, Backend, Interceptor};
 
@@ -130,7 +130,7 @@ impl FaultyBackend {
     }
 
     /// Completes `pending` from a thread that holds the submit lock.
-    fn wake_under_lock(&self, pending: PendingSubmit) -> PendingSubmit {
+    fn wake_under_lock(&self, pending: PendingAppend) -> PendingAppend {
         let outcome = Arc::new(Mutex::new((None, None::<Waker>)));
         let slot = Arc::clone(&outcome);
         let submit_lock = Arc::clone(&self.submit_lock);
@@ -143,7 +143,7 @@ impl FaultyBackend {
             drop(slot);
             waker.into_iter().for_each(Waker::wake);
         });
-        PendingSubmit::new(poll_fn(move |context| {
+        PendingAppend::new(poll_fn(move |context| {
             let mut outcome = outcome.lock();
             outcome.1 = Some(context.waker().clone());
             outcome.0.take().map_or(Poll::Pending, Poll::Ready)
@@ -225,7 +225,7 @@ impl Interceptor for FaultyBackend {
         collection: StreamId,
         records: &[OperationRecord],
         options: &AppendOptions,
-    ) -> Result<PendingSubmit> {
+    ) -> Result<PendingAppend> {
         let pending = self.inner.collection(collection).submit((records, options))?;
         Ok(if self.has(Fault::WakesUnderLock) { self.wake_under_lock(pending) } else { pending })
     }

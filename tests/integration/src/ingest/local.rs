@@ -57,7 +57,7 @@ fn corrupt_record_does_not_hide_the_earlier_ones_of_its_page() {
     let storage = MemoryStorage::new();
     let collection =
         IngestOptions::new().open_storage(Arc::new(storage.clone())).unwrap().collection(COLLECTION);
-    collection.append(&records(3)).unwrap();
+    collection.append(records(3)).unwrap();
     let name = testkit::segment_names(&storage).remove(0);
     let position = testkit::read_file(&storage, &name).windows(4).position(|bytes| bytes == b"id 2").unwrap();
     storage.open(&name, stratalog::storage::Access::Write).unwrap().write_at(b"?", position as u64).unwrap();
@@ -119,8 +119,8 @@ fn id_condition_waits_for_batches_in_flight() {
 fn async_submit_works_without_tokio() {
     let ingest = in_memory();
     let seq_ids = pollster::block_on(async {
-        let first = ingest.collection(COLLECTION).submit(&records(2))?;
-        let second = ingest.collection(COLLECTION).submit(&records(1))?;
+        let first = ingest.collection(COLLECTION).submit(records(2))?;
+        let second = ingest.collection(COLLECTION).submit(records(1))?;
         Ok::<_, Error>((second.await?, first.await?))
     });
     let (second, first) = seq_ids.unwrap();
@@ -267,7 +267,7 @@ fn wait_commits_without_background_threads() {
     with_timeout(|| {
         let directory = tempfile::tempdir().unwrap();
         let ingest = IngestOptions::new().log(manual_options()).open(directory.path()).unwrap();
-        let pending = ingest.collection(COLLECTION).submit(&records(1)).unwrap();
+        let pending = ingest.collection(COLLECTION).submit(records(1)).unwrap();
         assert_eq!(pending.wait().unwrap().count, 1);
     });
 }
@@ -309,7 +309,7 @@ fn records_are_timestamped_at_submit() {
         for n in 0..3 {
             let seq_id = ingest.submit_embedding(COLLECTION, &OperationRecord::add(format!("{n}"))).unwrap();
             let after = now_micros();
-            let record = ingest.log().unwrap().reader(seq_id..).unwrap().next_record().unwrap().unwrap();
+            let record = ingest.log().unwrap().read(seq_id..).unwrap().next_record().unwrap().unwrap();
             let timestamp = record.unix_micros;
             assert!((before..=after).contains(&timestamp), "{timestamp} is outside {before}..={after}");
             before = timestamp;
@@ -334,7 +334,7 @@ fn submit_behind_async_append_reports_the_queue() {
     let collection = ingest.collection(COLLECTION);
     let (release, released) = mpsc::channel::<()>();
     let _blocker = ingest.admin().in_order(Box::new(move || released.recv())).unwrap();
-    let waiting = collection.append_async(&records(10));
+    let waiting = collection.append_async(records(10));
     let result = collection.submit((&records(1), &testkit::fail_if_full())).map(drop);
     let Err(Error::Log(LogError::QueueFull { queued_bytes, limit })) = result else { panic!("{result:?}") };
     assert!((1_280..2_560).contains(&queued_bytes) && limit == 1 << 20, "{queued_bytes} of {limit}");

@@ -1,9 +1,15 @@
 //! The calls that a new user is likely to write. Most of the test is that they compile.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use stratalog::ingest::{Consumer, Ingest, IngestOptions, OperationRecord, Producer, Result};
-use stratalog::{LogOffset, ProducerId, SeqId, Start, StreamId, Uuid};
+use futures_util::StreamExt;
+use stratalog::ingest::{
+    Consumer, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer, Result,
+};
+use stratalog::{
+    Batch, Condition, ErrorKind, LogOffset, ProducerId, PullOptions, SeqId, Start, StreamId, Uuid, check,
+};
 use testkit::buffered_options;
 
 #[test]
@@ -69,5 +75,63 @@ fn opening_and_using_a_log_have_one_error_type() -> std::io::Result<()> {
     let error = std::io::Error::from(locked.unwrap_err());
     assert_eq!(error.kind(), std::io::ErrorKind::ResourceBusy);
     assert!(error.downcast::<stratalog::ingest::Error>().is_ok());
+    Ok(())
+}
+
+#[test]
+fn streams_and_collections_take_the_same_calls() -> Result<()> {
+    let dir = tempfile::tempdir().unwrap();
+    let ingest = Ingest::open(dir.path())?;
+    let log = ingest.log().unwrap();
+
+    macro_rules! check_calls {
+        ($handle:expr, $record:expr) => {
+            let handle = $handle;
+            let [first, second] = [handle.submit([$record])?, handle.append_async(vec![$record])];
+            assert_eq!(first.wait()?.first_log_offset, LogOffset(1));
+            let last = second.wait()?.first_seq_id;
+            let stale = Batch::one("late").condition(Condition::NextOffset(LogOffset(1)));
+            assert_eq!(handle.append_async(stale).wait().unwrap_err().kind(), ErrorKind::Conflict);
+            assert_eq!(handle.stats().unwrap().last_seq_id, last);
+            assert_eq!(handle.pull(Start::Oldest)?.next_batch(Duration::ZERO)?.len(), 2);
+
+            let subscription = handle.subscribe(Start::Oldest, |_| Ok(()))?;
+            subscription.wait_for(last, None)?;
+            subscription.unsubscribe();
+            assert!(ingest.subscription(subscription.id())?.is_none());
+        };
+    }
+    check_calls!(log.stream("orders"), "created");
+    check_calls!(ingest.collection("notes"), OperationRecord::add("a"));
+
+    assert_eq!(ingest.status()?.committed, log.committed());
+    assert_eq!(log.read(..)?.wait_record(Duration::ZERO)?.unwrap().payload, "created");
+    assert_eq!(check::verify(dir.path(), &mut |_| {})?.records, 4);
+    Ok(())
+}
+
+#[test]
+fn pull_decodes_and_reports_an_invalid_record_in_its_place() -> Result<()> {
+    let ingest = Ingest::ephemeral()?;
+    let notes = ingest.collection("notes");
+    let before = ingest.submit_embedding("notes", &OperationRecord::add("a"))?;
+    let invalid = ingest.log().unwrap().stream("notes").append(["plain bytes"])?.first_seq_id;
+    let after = ingest.submit_embedding("notes", &OperationRecord::add("b"))?;
+    let ids =
+        |batch: Vec<LogRecord>| batch.iter().map(|entry| entry.record.id().to_owned()).collect::<Vec<_>>();
+    let is_invalid = |result| matches!(result, Err(Error::NotARecord(error)) if error.seq_id == invalid);
+
+    let mut pull = notes.pull(PullOptions::new().end(after))?;
+    assert_eq!(ids(pull.next_batch(None)?), ["a"]);
+    assert!(is_invalid(pull.next_batch(None)));
+    assert_eq!((pull.seq_id(), pull.is_finished()), (before, false));
+    assert_eq!(ids(pull.next_batch(None)?), ["b"]);
+    assert_eq!((pull.seq_id(), pull.is_finished()), (after, true));
+
+    let mut batches = notes.pull(Start::Oldest)?.into_stream();
+    assert_eq!(ids(pollster::block_on(batches.next()).unwrap()?), ["a"]);
+    assert!(is_invalid(pollster::block_on(batches.next()).unwrap()));
+    assert!(pollster::block_on(batches.next()).is_none());
+    assert_eq!(batches.seq_id(), before);
     Ok(())
 }

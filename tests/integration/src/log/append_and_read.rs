@@ -56,7 +56,7 @@ fn range_reads() {
         let offsets = LogOffset(from)..LogOffset(to);
         let mut expected = records.clone();
         expected.retain(|record| seq_ids.contains(&record.seq_id));
-        assert_eq!(collect(log.reader(seq_ids.clone())), expected, "{from}..{to}");
+        assert_eq!(collect(log.read(seq_ids.clone())), expected, "{from}..{to}");
 
         expected.retain(|record| record.stream == stream(2));
         assert_eq!(collect(log.stream(stream(2)).read(seq_ids)), expected, "{from}..{to}");
@@ -142,7 +142,7 @@ fn tailing_reader_receives_new_records() {
 #[test]
 fn wait_record_returns_on_timeout_and_close() {
     let log = open(&small_options(), &MemoryStorage::new());
-    let mut reader = log.reader(..).unwrap();
+    let mut reader = log.read(..).unwrap();
     assert_eq!(reader.wait_record(Some(Duration::from_millis(5))).unwrap(), None);
     let waiter = thread::spawn(move || reader.wait_record(None));
     thread::sleep(Duration::from_millis(30));
@@ -158,7 +158,7 @@ fn calls_after_close_fail() {
     log.close().unwrap();
     assert!(matches!(log.stream(stream(1)).append(batch(0, 1, 10)), Err(Error::Closed)));
     assert!(matches!(log.stream(stream(1)).submit(batch(0, 1, 10)), Err(Error::Closed)));
-    assert!(matches!(log.reader(..), Err(Error::Closed)));
+    assert!(matches!(log.read(..), Err(Error::Closed)));
     assert!(matches!(log.record(SeqId(1)), Err(Error::Closed)));
     assert!(matches!(log.sync(), Err(Error::Closed)));
     assert!(matches!(log.checkpoint(), Err(Error::Closed)));

@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use pollster::block_on;
-use stratalog::backend::AppendOptions;
 use stratalog::ingest::{self, IngestOptions, OperationRecord};
+use stratalog::internal::AppendOptions;
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{
     Condition, Delivery, Durability, Error, Log, LogOffset, Maintenance, Options, SeqId, Start,
@@ -238,7 +238,7 @@ fn full_volume_is_examined_off_the_executor() {
     for use_submit in [false, true] {
         let append = |events: stratalog::Stream| async move {
             match use_submit {
-                true => events.submit(stratalog::Batch::one(&[7; 30_000]).fail_if_full())?.await,
+                true => events.submit(stratalog::Batch::one([7; 30_000]).fail_if_full())?.await,
                 false => events.append_async([[7; 30_000]]).await,
             }
         };
@@ -264,7 +264,7 @@ fn many_tasks_and_threads_share_a_small_queue() {
                 assert!(block_on(join_all(appends)).iter().all(Result::is_ok));
             }
         });
-        assert_eq!(log.reader(..).unwrap().map(Result::unwrap).count(), 800);
+        assert_eq!(log.read(..).unwrap().map(Result::unwrap).count(), 800);
     }
 }
 

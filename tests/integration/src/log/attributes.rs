@@ -90,7 +90,7 @@ fn repair_keeps_intact_attributes_and_reports_a_lost_change() {
     let storage = original.copy().unwrap();
     let position = testkit::read_file(&storage, segment).windows(9).position(|bytes| bytes == b"corrupted");
     storage.open(segment, Access::Write).unwrap().write_at(b"C", position.unwrap() as u64).unwrap();
-    assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+    assert!(!check::verify_storage(&storage, &mut |_| {}).unwrap().is_clean());
 
     let report = testkit::repair(&storage).unwrap();
     assert!(matches!(&report.streams[..], [loss] if loss.id == stream(1) && loss.change_lost), "{report:?}");

@@ -205,7 +205,7 @@ fn corrupt_segment_is_skipped_and_reported() {
         assert!(log.stats().compaction.rewritten > 2, "{:?}", log.stats());
         assert!(log.stats().background_error.unwrap().contains(&names[2]));
     }
-    let report = check::verify(&storage, &mut |_| {}).unwrap();
+    let report = check::verify_storage(&storage, &mut |_| {}).unwrap();
     assert!(report.findings.iter().any(|finding| finding.file == names[2]), "{:?}", report.findings);
 }
 

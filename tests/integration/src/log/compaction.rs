@@ -23,7 +23,7 @@ fn document(collection: u128, n: u64) -> Vec<u8> {
 fn append_interleaved(log: &Log, collections: u128, rounds: u64) {
     for n in 0..rounds {
         for collection in 1..=collections {
-            log.stream(stream(collection)).append(Batch::one(&document(collection, n))).unwrap();
+            log.stream(stream(collection)).append(Batch::one(document(collection, n))).unwrap();
         }
     }
 }
@@ -144,7 +144,7 @@ fn partly_purged_batch_keeps_remaining_records() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
     let mut batch = Batch::new();
-    (0..10).for_each(|n| batch.push(&document(1, n)));
+    (0..10).for_each(|n| batch.push(document(1, n)));
     for _ in 0..5 {
         log.stream(stream(1)).append(&batch).unwrap();
         log.stream(stream(2)).append(&batch).unwrap();
@@ -160,7 +160,7 @@ fn partly_purged_batch_keeps_remaining_records() {
     assert!(matches!(log.stream(stream(1)).record(LogOffset(25)), Err(Error::Purged { .. })));
     let by_seq: Vec<Record> = log.stream(stream(1)).read(SeqId(46)..).unwrap().map(Result::unwrap).collect();
     assert_eq!(by_seq, read_stream(&log, stream(1)));
-    let mut reader = log.reader(SeqId(30)..=SeqId(47)).unwrap();
+    let mut reader = log.read(SeqId(30)..=SeqId(47)).unwrap();
     assert!(matches!(reader.next_record(), Err(Error::Purged { .. })));
     let seq_ids = reader.map(|record| record.unwrap().seq_id.0);
     assert_eq!(seq_ids.collect::<Vec<_>>(), (31..=40).chain(46..=47).collect::<Vec<_>>());
@@ -183,7 +183,7 @@ fn open_readers_see_every_record_once() {
             .into_iter()
             .flat_map(|log| (0..records.len()).step_by(7).map(move |position| (log, position)))
             .map(|(log, position)| {
-                let mut reader = log.reader(..).unwrap();
+                let mut reader = log.read(..).unwrap();
                 let seen: Vec<Record> = reader.by_ref().take(position).map(Result::unwrap).collect();
                 let mut stream_reader = log.stream(stream(3)).read(..).unwrap();
                 let seen_in_stream: Vec<Record> =
@@ -221,7 +221,7 @@ fn corrupt_segment_is_skipped_and_reported() {
     let report = log.compact(&CompactOptions::new()).unwrap();
     assert!(report.rewritten > 3 && report.corrupt_segments.len() == 1, "{report:?}");
     assert!(report.corrupt_segments[0].contains(&names[3]), "{report:?}");
-    let report = check::verify(&storage, &mut |_| {}).unwrap();
+    let report = check::verify_storage(&storage, &mut |_| {}).unwrap();
     assert!(report.findings.iter().any(|finding| finding.file == names[3]), "{:?}", report.findings);
 
     // Records lost in a repair are still reported as lost after the next compaction.
@@ -230,7 +230,7 @@ fn corrupt_segment_is_skipped_and_reported() {
     assert_clean(&storage);
     let log = open(&small_options(), &storage);
     let read_errors = |log: &Log| -> Vec<String> {
-        log.reader(..).unwrap().filter_map(Result::err).map(|error| error.to_string()).collect()
+        log.read(..).unwrap().filter_map(Result::err).map(|error| error.to_string()).collect()
     };
     let before = read_errors(&log);
     assert!(!before.is_empty());
@@ -271,7 +271,7 @@ fn concurrent_with_writers_and_readers() {
             scope.spawn(|| {
                 for n in 1..600 {
                     for collection in 1..=2 {
-                        log.stream(stream(collection)).append(Batch::one(&document(collection, n))).unwrap();
+                        log.stream(stream(collection)).append(Batch::one(document(collection, n))).unwrap();
                     }
                     if n % 40 == 0 {
                         let up_to = log.stream(stream(2)).stats().unwrap().last_seq_id;
@@ -314,7 +314,7 @@ fn read_until_stopped(log: &Log, dir: &Path, options: &Options, stop: &AtomicBoo
                 assert!(record.payload == document(1, n), "{}", record.log_offset);
             }
             let mut last = 0;
-            for record in log.reader(..).unwrap() {
+            for record in log.read(..).unwrap() {
                 let record = record.unwrap();
                 assert!(record.seq_id.0 > last);
                 last = record.seq_id.0;
@@ -331,7 +331,7 @@ fn short_sessions_leave_few_files() {
         let sessions = if closed { sized(100, 1_000) } else { 60 };
         for n in 0..sessions {
             let log = open(&options, &storage);
-            log.stream(stream(1 + u128::from(n % 3 == 0))).append(Batch::one(&document(1, n))).unwrap();
+            log.stream(stream(1 + u128::from(n % 3 == 0))).append(Batch::one(document(1, n))).unwrap();
             if closed {
                 log.close().unwrap();
             } else {
@@ -362,7 +362,7 @@ fn spare_is_no_larger_than_closed_log() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..6 {
         let log = Log::open(dir.path()).unwrap();
-        log.stream(stream(1)).append(Batch::one(&document(1, n))).unwrap();
+        log.stream(stream(1)).append(Batch::one(document(1, n))).unwrap();
         // Give the log time to preallocate the next segment.
         thread::sleep(Duration::from_millis(30));
         log.close().unwrap();

@@ -70,7 +70,7 @@ fn existing_records_are_kept() {
         log.admin().continue_at(SeqId(1 << 40)).unwrap();
         let last = log.stream(stream(2)).append(batch(0, 1, 5)).unwrap();
         assert_eq!(last.first_seq_id, SeqId(1 << 40));
-        let mut reader = log.reader(SeqId(3_000)..).unwrap();
+        let mut reader = log.read(SeqId(3_000)..).unwrap();
         check_all_views(&options, &storage, log, |log, context| {
             let seq_ids: Vec<u64> = read_all(log).iter().map(|record| record.seq_id.0).collect();
             let expected = [1, 2, 3, 1_000, 1_001, 1_002, 2_000, 2_001, 2_002, 3_000, 3_001, 3_002, 1 << 40];
@@ -163,7 +163,7 @@ fn offsets_below_the_seq_ids_are_skipped_within_a_segment() {
                     read_stream(log, stream(n.into())).into_iter().map(|record| record.log_offset.0);
                 assert!(offsets.eq([100 * n, 100 * n + 1]), "{context}: stream {n}");
             }
-            assert!(matches!(log.reader(SeqId(1 << 30)..), Err(Error::Diverged { .. })), "{context}");
+            assert!(matches!(log.read(SeqId(1 << 30)..), Err(Error::Diverged { .. })), "{context}");
         });
     }
 }
@@ -189,11 +189,11 @@ fn deleted_stream_never_reuses_offsets() {
 fn records_after_gap_can_be_purged() {
     let storage = MemoryStorage::new();
     let log = open(&small_options(), &storage);
-    log.stream(stream(1)).append(Batch::one(&payload(1, 4_000))).unwrap();
+    log.stream(stream(1)).append(Batch::one(payload(1, 4_000))).unwrap();
     log.stream(stream(2)).continue_at(LogOffset(500)).unwrap();
     let mut last = SeqId(0);
     for n in 0..60 {
-        last = log.stream(stream(2)).append(Batch::one(&payload(n, 4_000))).unwrap().first_seq_id;
+        last = log.stream(stream(2)).append(Batch::one(payload(n, 4_000))).unwrap().first_seq_id;
     }
     log.stream(stream(2)).purge(last).unwrap();
     log.stream(stream(1)).purge(SeqId(1)).unwrap();

@@ -59,7 +59,7 @@ fn reads_among_control_records_are_short() {
             let bytes = storage.0.swap(0, Ordering::SeqCst);
             assert!(bytes < 64 << 10, "a lookup and a stream reader read {bytes} bytes for {seq_id}");
 
-            assert_eq!(seq_ids(log.reader(seq_id..=seq_id).unwrap()), []);
+            assert_eq!(seq_ids(log.read(seq_id..=seq_id).unwrap()), []);
             let bytes = storage.0.swap(0, Ordering::SeqCst);
             assert!(bytes < 512 << 10, "a reader of the log read {bytes} bytes for {seq_id}");
         }
@@ -83,7 +83,7 @@ fn no_batch_is_skipped_with_the_control_records() {
         for seq_id in (1..=log.committed().0).map(SeqId) {
             let rest = &records[records.partition_point(|record| *record < seq_id)..];
             assert_eq!(log.record(seq_id).unwrap().is_some(), records.contains(&seq_id));
-            for reader in [log.reader(seq_id..), log.stream(stream(1)).read(seq_id..)] {
+            for reader in [log.read(seq_id..), log.stream(stream(1)).read(seq_id..)] {
                 let mut reader = reader.unwrap();
                 let next = reader.next_record().unwrap();
                 assert_eq!(next.as_ref().map(|record| &record.seq_id), rest.first(), "from {seq_id}");

@@ -44,7 +44,7 @@ fn failing_log(operation: &'static str, error: i32, mode: ReadMode) -> (Log, Arc
 #[test]
 fn descriptor_exhaustion_evicts_a_segment() {
     let (log, failures) = failing_log("open", EMFILE, ReadMode::Positioned);
-    let last: Vec<_> = log.reader(SeqId(11)..).unwrap().collect();
+    let last: Vec<_> = log.read(SeqId(11)..).unwrap().collect();
     assert_eq!((last.len(), log.stats().open_segments), (10, 10));
     for n in 1..=10 {
         failures.store(1, Ordering::Relaxed);
@@ -102,7 +102,7 @@ fn mapping_holds_file_lock_without_descriptor() {
 fn fill_with_maintenance(log: &Log, count: u64) -> SeqId {
     let mut last = SeqId(0);
     for n in 0..count {
-        last = log.stream(stream(1)).append(Batch::one(&payload(n, 2_000))).unwrap().first_seq_id;
+        last = log.stream(stream(1)).append(Batch::one(payload(n, 2_000))).unwrap().first_seq_id;
         log.run_maintenance().unwrap();
     }
     last
@@ -138,7 +138,7 @@ fn assert_releases_freed_segments(new_reader: impl Fn(&Log) -> Reader) {
 
 #[test]
 fn idle_log_reader_releases_freed_segments() {
-    assert_releases_freed_segments(|log| log.reader(..).unwrap());
+    assert_releases_freed_segments(|log| log.read(..).unwrap());
 }
 
 #[test]

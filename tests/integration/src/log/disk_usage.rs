@@ -202,7 +202,7 @@ fn removed_files_count_until_their_readers_are_dropped() {
         let options = Options::new().maintenance(Maintenance::Caller).read_mode(mode);
         let log = options.open(directory.path()).unwrap();
         append(&log, 0..10, 1);
-        let mut reader = log.reader(..).unwrap();
+        let mut reader = log.read(..).unwrap();
         reader.next().unwrap().unwrap();
         log.stream(stream(0)).delete().unwrap();
         assert_eq!(usage(&log).pinned_bytes, 256 << 10, "{mode:?}");

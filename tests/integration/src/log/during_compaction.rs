@@ -94,7 +94,7 @@ fn readers_see_every_record_once() {
     let mut pass = PausedPass::start();
     let mut readers = Vec::new();
     for count in (0..450).step_by(23) {
-        for mut reader in [pass.log.reader(..).unwrap(), pass.log.stream(KEPT).read(..).unwrap()] {
+        for mut reader in [pass.log.read(..).unwrap(), pass.log.stream(KEPT).read(..).unwrap()] {
             let seen: Vec<_> = reader.by_ref().take(count).map(Result::unwrap).collect();
             readers.push((reader, seen));
         }

@@ -7,7 +7,7 @@ use std::thread;
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use stratalog::backend::AppendOptions;
+use stratalog::internal::AppendOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{CompactOptions, Durability, Log, LogOffset, ProducerId, Reader, Result, SeqId};
 use testkit::clock::ClockedStorage;
@@ -28,7 +28,7 @@ struct Follower {
 /// Returns a reader for the whole log and one for each stream.
 fn readers(log: &Log) -> Vec<Reader> {
     let stream_readers = (0..STREAMS).map(|n| log.stream(stream(n.into())).read(..));
-    std::iter::once(log.reader(..)).chain(stream_readers).map(|reader| reader.unwrap()).collect()
+    std::iter::once(log.read(..)).chain(stream_readers).map(|reader| reader.unwrap()).collect()
 }
 
 fn drain(readers: &mut [Reader], seen: &mut [Vec<SeqId>]) {

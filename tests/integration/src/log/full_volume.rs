@@ -37,7 +37,7 @@ fn fill_volume(log: &Log, streams: &[StreamId]) -> usize {
     let mut appended = 0;
     let mut failed = 0;
     while failed < 10 {
-        match log.stream(streams[appended % streams.len()]).append(Batch::one(&RECORD)) {
+        match log.stream(streams[appended % streams.len()]).append(Batch::one(RECORD)) {
             Ok(_) => appended += 1,
             Err(error) => {
                 assert!(is_no_space(&error), "{error}");
@@ -70,7 +70,7 @@ fn purge_delete_and_retention_free_a_full_volume_repeatedly() {
             1 => log.run_maintenance().unwrap(),
             _ => log.stream(A).delete().unwrap(),
         }
-        log.stream(A).append(Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(Batch::one(RECORD)).unwrap();
         assert_eq!(size(&disk, RESERVE), VOLUME / 8);
         disk.set_capacity(Some(VOLUME));
     }
@@ -119,7 +119,7 @@ fn requested_pass_runs_although_space_has_become_low() {
     let disk = volume();
     let log = open(&options(), &disk);
     for _ in 0..100 {
-        log.stream(A).append(Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(Batch::one(RECORD)).unwrap();
         log.stream(B).append(["kept"]).unwrap();
     }
     log.run_maintenance().unwrap();
@@ -133,7 +133,7 @@ fn requested_pass_runs_although_space_has_become_low() {
 fn queue_with_a_backlog_is_not_copied_on_a_nearly_full_volume() {
     let disk = volume();
     let log = open(&options(), &disk);
-    let append = || log.stream(A).append(Batch::one(&RECORD)).unwrap().first_seq_id;
+    let append = || log.stream(A).append(Batch::one(RECORD)).unwrap().first_seq_id;
     let backlog: Vec<_> = (0..100).map(|_| append()).collect();
     leave_little_space(&disk);
     for seq_id in backlog {
@@ -148,8 +148,8 @@ fn copy_that_does_not_fit_is_reported_until_it_does() {
     let disk = volume();
     let log = open(&options(), &disk);
     for _ in 0..100 {
-        log.stream(A).append(Batch::one(&RECORD)).unwrap();
-        log.stream(B).append(Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(Batch::one(RECORD)).unwrap();
+        log.stream(B).append(Batch::one(RECORD)).unwrap();
     }
     // Another program has taken the free space, and takes most of the reserve as soon as that is released.
     let used: u64 = disk.list().unwrap().iter().map(|entry| size(&disk, &entry.name)).sum();
@@ -160,7 +160,7 @@ fn copy_that_does_not_fit_is_reported_until_it_does() {
         log.run_maintenance().unwrap_or_else(|error| assert!(is_no_space(&error), "{error}"));
     }
     disk.set_capacity(Some(VOLUME * 100));
-    log.stream(B).append(Batch::one(&RECORD)).unwrap();
+    log.stream(B).append(Batch::one(RECORD)).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(log.stats().background_error, None);
 }
@@ -170,7 +170,7 @@ fn active_segment_is_freed() {
     let disk = volume();
     let log = open(&options(), &disk);
     for _ in 0..10 {
-        log.stream(A).append(Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(Batch::one(RECORD)).unwrap();
     }
     take_free_space(&disk);
     log.stream(A).delete().unwrap();
@@ -182,7 +182,7 @@ fn appends_resume_in_less_space_than_a_regular_segment() {
     for restart in [false, true] {
         let disk = SimulatedStorage::new(1);
         disk.set_capacity(Some(40 << 20));
-        open(&options(), &disk).stream(A).append(Batch::one(&vec![1; 800_000])).unwrap();
+        open(&options(), &disk).stream(A).append(Batch::one(vec![1; 800_000])).unwrap();
         let reserve = size(&disk, RESERVE);
         let other = disk.space().unwrap().available_bytes;
         disk.create("other", other).unwrap();
@@ -192,7 +192,7 @@ fn appends_resume_in_less_space_than_a_regular_segment() {
             log.close().unwrap();
             log = open(&options(), &disk);
         }
-        log.stream(A).append(Batch::one(&RECORD)).unwrap();
+        log.stream(A).append(Batch::one(RECORD)).unwrap();
         assert_eq!(size(&disk, RESERVE), reserve);
     }
 }
@@ -223,9 +223,9 @@ fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
 fn control_record_survives_failed_batch_in_same_group() {
     let disk = volume();
     let log = open(&options(), &disk);
-    log.stream(A).append(Batch::one(&RECORD)).unwrap();
+    log.stream(A).append(Batch::one(RECORD)).unwrap();
     take_free_space(&disk);
-    let pending = log.stream(A).submit(Batch::one(&vec![1; 1 << 20])).unwrap();
+    let pending = log.stream(A).submit(Batch::one(vec![1; 1 << 20])).unwrap();
     assert_eq!(log.stream(A).cursor("c").advance(SeqId(1)).unwrap().log_offset, LogOffset(1));
     assert!(is_no_space(&pending.wait().unwrap_err()));
 }
@@ -244,7 +244,7 @@ fn busy_producers_do_not_fail_cursor_updates_or_purges() {
             });
         }
         let result = (0..3).try_for_each(|_| {
-            while log.stream(A).append(Batch::one(&RECORD)).is_ok() {}
+            while log.stream(A).append(Batch::one(RECORD)).is_ok() {}
             (0..50).try_for_each(|_| log.stream(A).cursor("c").advance(log.committed()).map(drop))?;
             log.stream(A).purge_consumed().map(drop)
         });
@@ -256,7 +256,7 @@ fn busy_producers_do_not_fail_cursor_updates_or_purges() {
 #[test]
 fn existing_log_gets_reserve_on_open() {
     let disk = SimulatedStorage::new(1);
-    open(&options(), &disk).stream(A).append(Batch::one(&RECORD)).unwrap();
+    open(&options(), &disk).stream(A).append(Batch::one(RECORD)).unwrap();
     assert_eq!(size(&disk, RESERVE), 0);
     disk.set_capacity(Some(VOLUME));
     let log = open(&options(), &disk);
@@ -269,7 +269,7 @@ fn crash_while_freeing_space_loses_nothing() {
     let full = volume();
     let log = open(&options(), &full);
     for stream in [A, B].repeat(12) {
-        log.stream(stream).append(Batch::one(&RECORD)).unwrap();
+        log.stream(stream).append(Batch::one(RECORD)).unwrap();
     }
     log.close().unwrap();
     take_free_space(&full);

@@ -49,7 +49,7 @@ fn submitted_batches_are_committed_in_order() {
 #[test]
 fn tailing_readers_see_every_record() {
     let log = open(&miri_options(), &MemoryStorage::new());
-    let mut reader = log.reader(..).unwrap();
+    let mut reader = log.read(..).unwrap();
     let mut stream_reader = log.stream(stream(1)).read(..).unwrap();
     let log_thread = thread::spawn(move || {
         for n in 1..=8 {
@@ -93,12 +93,12 @@ fn records_outlive_purge_log_and_storage() {
     let storage = MemoryStorage::new();
     let log = open(&miri_options(), &storage);
     // Each record fills a segment.
-    log.stream(stream(1)).append(Batch::one(&vec![1; 31_000])).unwrap();
-    log.stream(stream(1)).append(Batch::one(&vec![2; 31_000])).unwrap();
+    log.stream(stream(1)).append(Batch::one(vec![1; 31_000])).unwrap();
+    log.stream(stream(1)).append(Batch::one(vec![2; 31_000])).unwrap();
     let records = read_all(&log);
     let copies: Vec<Vec<u8>> = records.iter().map(|record| record.payload.to_vec()).collect();
     log.checkpoint().unwrap();
-    log.stream(stream(2)).append(Batch::one(&vec![3; 31_000])).unwrap();
+    log.stream(stream(2)).append(Batch::one(vec![3; 31_000])).unwrap();
     log.stream(stream(1)).purge(SeqId(2)).unwrap();
     log.checkpoint().unwrap();
     log.close().unwrap();
@@ -186,7 +186,7 @@ fn threaded_and_inline_subscribers_receive_concurrent_appends() {
 fn close_wakes_all_waiters() {
     let log = open(&miri_options(), &MemoryStorage::new());
     log.stream(stream(1)).append(batch(0, 1, 20)).unwrap();
-    let mut reader = log.reader(SeqId(2)..).unwrap();
+    let mut reader = log.read(SeqId(2)..).unwrap();
     let waiter = thread::spawn(move || reader.wait_record(None));
     let writer_log = log.clone();
     let writer = thread::spawn(move || {

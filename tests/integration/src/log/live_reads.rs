@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use stratalog::check::InspectItem;
+use stratalog::internal::{self, InspectItem};
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{CompactOptions, Durability, Error, Log, Reader, Result, SeqId, StreamId, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
@@ -110,7 +110,7 @@ fn beside_writer(read: impl Fn(&Log, &dyn Storage) -> Result<Option<Vec<SeqId>>>
 
 #[test]
 fn log_is_read() {
-    beside_writer(|log, _| drain(&mut log.reader(..)?).map(Some));
+    beside_writer(|log, _| drain(&mut log.read(..)?).map(Some));
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn purged_stream_is_read() {
 #[test]
 fn log_is_followed() {
     beside_writer(|log, _| {
-        let mut readers = [log.reader(..)?, log.stream(KEPT).read(..)?, log.stream(PURGED).read(..)?];
+        let mut readers = [log.read(..)?, log.stream(KEPT).read(..)?, log.stream(PURGED).read(..)?];
         let mut seen = [const { Vec::new() }; 3];
         for _ in 0..3 {
             log.refresh()?;
@@ -179,7 +179,7 @@ fn positions_are_looked_up() {
 #[test]
 fn log_is_verified() {
     beside_writer(|_, storage| {
-        let report = check::verify(storage, &mut |_| ())?;
+        let report = check::verify_storage(storage, &mut |_| ())?;
         assert!(report.is_clean(), "{:#?}", report.findings);
         Ok(None)
     });
@@ -190,7 +190,7 @@ fn log_is_copied() {
     beside_writer(|log, _| {
         let copy = MemoryStorage::new();
         log.snapshot_to(&copy)?;
-        drain(&mut open(&manual_options(), &copy).reader(..)?).map(Some)
+        drain(&mut open(&manual_options(), &copy).read(..)?).map(Some)
     });
 }
 
@@ -205,7 +205,7 @@ fn growing_segment_is_inspected() {
     let name =
         std::iter::repeat_with(append).map(|base| format!("{:020}.segment", base.0)).find(is_large).unwrap();
     let mut frames = 0;
-    check::inspect(&files, &name, &mut |item| {
+    internal::inspect(&files, &name, &mut |item| {
         assert!(!matches!(item, InspectItem::Corruption { .. }), "{item:?}");
         if let InspectItem::Frame(_) = item {
             frames += 1;

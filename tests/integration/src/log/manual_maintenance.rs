@@ -91,7 +91,7 @@ fn awaiting_an_append_commits_it() {
 fn tailing_reader_commits_staged_batches() {
     let log = open(&manual_options(), &SimulatedStorage::new(7));
     let pending = log.stream(stream(1)).submit(batch(1, 1, 100)).unwrap();
-    let mut reader = log.reader(..).unwrap();
+    let mut reader = log.read(..).unwrap();
     let record = with_timeout(move || reader.wait_record(None)).unwrap().unwrap();
     assert_eq!(record.seq_id.0, 1);
     assert!(pending.try_result().unwrap().is_ok());

@@ -1,6 +1,6 @@
 //! Segments that a few live records keep are merged across the freed ranges between them.
 
-use stratalog::check::{self, Control, InspectItem};
+use stratalog::internal::{self, Control, InspectItem};
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{CompactOptions, Error, Log, Maintenance, Options, Record, SeqId};
 use testkit::*;
@@ -35,7 +35,7 @@ fn freed_ranges(storage: &dyn Storage) -> usize {
             count += usize::from(matches!(item, InspectItem::Control(Control::Freed { .. })));
             Ok(())
         };
-        check::inspect(storage, name, &mut visit).unwrap();
+        internal::inspect(storage, name, &mut visit).unwrap();
         count
     };
     count("checkpoint-0").min(count("checkpoint-1"))
@@ -118,7 +118,7 @@ fn short_sessions_beside_a_lagging_consumer_stay_small() {
 fn readers_and_followers_continue_across_a_merge() {
     let (storage, records) = log_with_freed_ranges();
     let logs = [open(&manual_options(), &storage), open_follower(&manual_options(), &storage)];
-    let readers = logs.iter().flat_map(|log| [log.reader(..), log.stream(stream(RARE)).read(..)]);
+    let readers = logs.iter().flat_map(|log| [log.read(..), log.stream(stream(RARE)).read(..)]);
     let mut readers: Vec<_> = readers.map(Result::unwrap).collect();
     readers.iter_mut().for_each(|reader| assert_eq!(reader.next().unwrap().unwrap(), records[0]));
     let idle = open_follower(&manual_options(), &storage);

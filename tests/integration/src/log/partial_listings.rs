@@ -94,7 +94,7 @@ fn follower_does_not_skip_deleted_segment() {
         let follower = open_follower(&manual_options(), &storage);
         let name = segment_names(&storage).remove(index);
         storage.remove(&name).unwrap();
-        let error = follower.reader(..).unwrap().find_map(Result::err).expect("records were skipped");
+        let error = follower.read(..).unwrap().find_map(Result::err).expect("records were skipped");
         assert!(error.to_string().contains(&name), "{error}");
     }
 }

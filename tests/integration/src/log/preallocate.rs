@@ -55,7 +55,7 @@ fn zero_fill_is_infrequent_and_never_overwrites_records() {
         appended.extend(batch.iter().map(<[u8]>::to_vec));
         next += records;
     }
-    let records: Vec<Record> = log.reader(SeqId(1)..).unwrap().map(Result::unwrap).collect();
+    let records: Vec<Record> = log.read(SeqId(1)..).unwrap().map(Result::unwrap).collect();
     assert!(records.iter().map(|record| &record.payload[..]).eq(appended.iter().map(Vec::as_slice)));
     assert!(writes.load(Ordering::Relaxed) < 400 + 150, "{writes:?} writes for 400 appends");
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use stratalog::backend::AppendOptions;
+use stratalog::internal::AppendOptions;
 use stratalog::storage::MemoryStorage;
 use stratalog::{Error, Log, LogOffset, Maintenance, ProducerId, SeqId};
 use testkit::{batch, buffered_options, idempotent, open, sampled_tests, sized, stream, with_options};

@@ -56,7 +56,7 @@ fn read_randomly(log: &Log, rng: &mut Rng) {
     let id = stream(rng.u128(1..=3));
     let start = testkit::position_before(log, log.committed().0.saturating_sub(rng.u64(1..120))).next();
     match rng.u8(..5) {
-        0 => assert_ascending(log.reader(start..).unwrap().skip_purged().take(60)),
+        0 => assert_ascending(log.read(start..).unwrap().skip_purged().take(60)),
         1 | 2 => assert_contiguous(log.stream(id).read(start..).unwrap(), id),
         3 => {
             let end = log.stream(id).stats().map_or(1, |stats| stats.last_log_offset.next().0);
@@ -79,7 +79,7 @@ fn follow(follower: &Log) {
     for _ in 0..20 {
         follower.refresh().unwrap();
         let start = testkit::position_before(follower, follower.committed().0.saturating_sub(21)).next();
-        assert_ascending(follower.reader(start..).unwrap().skip_purged());
+        assert_ascending(follower.read(start..).unwrap().skip_purged());
     }
 }
 

@@ -41,9 +41,9 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
         for first in [52, 101, u64::MAX] {
             let after = (Bound::Excluded(SeqId(first - 1)), Bound::Unbounded);
             let readers = [
-                log.reader(SeqId(first)..),
-                log.reader(after),
-                log.reader(SeqId(first)..=SeqId(first)),
+                log.read(SeqId(first)..),
+                log.read(after),
+                log.read(SeqId(first)..=SeqId(first)),
                 log.stream(stream(1)).read(SeqId(first)..),
             ];
             for error in readers.map(Result::unwrap_err) {
@@ -55,7 +55,7 @@ fn read_from_a_position_lost_in_a_power_cut_fails() {
         assert!(log.stream(stream(2)).read_offsets(LogOffset(2)..).is_err());
 
         // The position just after the last record is valid, and lookups still return `None`.
-        assert_eq!(log.reader(SeqId(51)..).unwrap().count(), 0);
+        assert_eq!(log.read(SeqId(51)..).unwrap().count(), 0);
         assert_eq!(log.stream(stream(1)).read_offsets(LogOffset(51)..).unwrap().count(), 0);
         assert_eq!(log.stream(stream(2)).read_offsets(LogOffset(1)..).unwrap().count(), 0);
         assert_eq!(log.stream(stream(1)).record(LogOffset(101)).unwrap(), None);
@@ -69,7 +69,7 @@ fn follower_catches_up_before_it_rejects_a_position() {
     let log = open(&options, &storage);
     let follower = open_follower(&options, &storage);
     append_to(&log, &[1; 3]);
-    assert_eq!(outcomes(follower.reader(SeqId(3)..).unwrap()), [3]);
+    assert_eq!(outcomes(follower.read(SeqId(3)..).unwrap()), [3]);
     append_to(&log, &[1; 3]);
     assert_eq!(outcomes(follower.stream(stream(1)).read_offsets(LogOffset(6)..).unwrap()), [6]);
 }
@@ -81,16 +81,16 @@ fn log_reader_reports_purged_records_after_its_start() {
     append_to(&log, &[1, 1, 2, 1, 2, 1]);
     log.stream(stream(2)).purge(SeqId(3)).unwrap();
     let check = |log: &Log| {
-        assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [0, 1, 2, 4, 5, 6]);
-        assert_eq!(outcomes(log.reader(SeqId(3)..).unwrap()), [0, 4, 5, 6]);
-        assert!(log.reader(SeqId(2)..).unwrap().with_forks().next().unwrap().is_err());
-        assert_eq!(outcomes(log.reader(SeqId(4)..).unwrap()), [4, 5, 6]);
-        assert_eq!(outcomes(log.reader(..).unwrap()), [1, 2, 4, 5, 6]);
-        assert_eq!(outcomes(log.reader(SeqId(2)..).unwrap().skip_purged()), [2, 4, 5, 6]);
+        assert_eq!(outcomes(log.read(SeqId(1)..).unwrap()), [0, 1, 2, 4, 5, 6]);
+        assert_eq!(outcomes(log.read(SeqId(3)..).unwrap()), [0, 4, 5, 6]);
+        assert!(log.read(SeqId(2)..).unwrap().with_forks().next().unwrap().is_err());
+        assert_eq!(outcomes(log.read(SeqId(4)..).unwrap()), [4, 5, 6]);
+        assert_eq!(outcomes(log.read(..).unwrap()), [1, 2, 4, 5, 6]);
+        assert_eq!(outcomes(log.read(SeqId(2)..).unwrap().skip_purged()), [2, 4, 5, 6]);
         assert_eq!(outcomes(log.stream(stream(2)).read_offsets(LogOffset(1)..).unwrap().skip_purged()), [5]);
     };
     check(&log);
-    assert_eq!(outcomes(log.reader(SeqId(1)..SeqId(3)).unwrap()), [1, 2]);
+    assert_eq!(outcomes(log.read(SeqId(1)..SeqId(3)).unwrap()), [1, 2]);
     log.compact(&CompactOptions::new()).unwrap();
     check(&log);
     log.close().unwrap();
@@ -103,15 +103,15 @@ fn log_reader_reports_freed_segments() {
     let log = open(&manual_options(), &MemoryStorage::new());
     let last = fill(&log, stream(1), 100);
     log.stream(stream(1)).delete().unwrap();
-    assert_eq!(outcomes(log.reader(SeqId(50)..).unwrap()), [0]);
-    assert_eq!(outcomes(log.reader(last.next()..).unwrap()), [0; 0]);
+    assert_eq!(outcomes(log.read(SeqId(50)..).unwrap()), [0]);
+    assert_eq!(outcomes(log.read(last.next()..).unwrap()), [0; 0]);
 }
 
 #[test]
 fn log_reader_reports_each_purge_that_overtakes_it_once() {
     let log = open(&manual_options(), &MemoryStorage::new());
     append_to(&log, &[1; 6]);
-    let mut reader = log.reader(SeqId(1)..).unwrap();
+    let mut reader = log.read(SeqId(1)..).unwrap();
     assert_eq!(reader.next().unwrap().unwrap().seq_id, SeqId(1));
     log.stream(stream(1)).purge(SeqId(1)).unwrap();
     assert_eq!(reader.next().unwrap().unwrap().seq_id, SeqId(2));
@@ -126,9 +126,9 @@ fn purging_inherited_records_affects_only_readers_of_the_fork() {
     let log = open(&manual_options(), &MemoryStorage::new());
     append_to(&log, &[1; 3]);
     log.stream(stream(1)).fork(stream(2), LogOffset(3)).unwrap();
-    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [1, 2, 3]);
+    assert_eq!(outcomes(log.read(SeqId(1)..).unwrap()), [1, 2, 3]);
     log.stream(stream(2)).purge(SeqId(3)).unwrap();
-    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [1, 2, 3]);
+    assert_eq!(outcomes(log.read(SeqId(1)..).unwrap()), [1, 2, 3]);
     log.checkpoint().unwrap();
     assert_eq!(outcomes(log.stream(stream(2)).read(SeqId(3)..).unwrap()), [0]);
 }
@@ -138,9 +138,9 @@ fn skipped_log_offsets_are_not_missing_records() {
     let log = open(&manual_options(), &MemoryStorage::new());
     log.stream(stream(1)).continue_at(LogOffset(100)).unwrap();
     let seq_id = log.stream(stream(1)).append(batch(0, 1, 100)).unwrap().first_seq_id;
-    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [seq_id.0]);
+    assert_eq!(outcomes(log.read(SeqId(1)..).unwrap()), [seq_id.0]);
     log.stream(stream(1)).purge(seq_id).unwrap();
-    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [0]);
+    assert_eq!(outcomes(log.read(SeqId(1)..).unwrap()), [0]);
 }
 
 /// Returns a repaired log that has lost its second segment, and the first and last SeqId of that segment.

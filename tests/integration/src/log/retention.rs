@@ -28,7 +28,7 @@ fn fill_with_clock(log: &Log, clock: &ClockedStorage, streams: &[u128], rounds: 
     for n in 0..rounds {
         for id in streams {
             clock.advance(SECOND);
-            log.stream(stream(*id)).append(Batch::one(&payload(n, 2_000))).unwrap();
+            log.stream(stream(*id)).append(Batch::one(payload(n, 2_000))).unwrap();
         }
     }
 }
@@ -65,7 +65,7 @@ fn age_limit_stops_at_slowest_cursor() {
     assert!(log.admin().directory_stats().unwrap().segments.len() <= 2);
     assert!(log.stream(stream(2)).append(batch(1, 1, 9)).unwrap().first_log_offset == LogOffset(101));
     log.close().unwrap();
-    let report = check::verify(&clock, &mut |_| {}).unwrap();
+    let report = check::verify_storage(&clock, &mut |_| {}).unwrap();
     assert!(report.findings.is_empty(), "{report:?}");
 }
 
@@ -105,7 +105,7 @@ fn overrun_is_reported_until_cursor_advances() {
         log.checkpoint().unwrap();
     }
     log.close().unwrap();
-    let report = check::verify(&clock, &mut |_| {}).unwrap();
+    let report = check::verify_storage(&clock, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{report:?}");
     let findings: Vec<_> = report.findings.iter().map(ToString::to_string).collect();
     assert!(findings.iter().any(|text| text.contains("slow") && text.contains("retention")), "{findings:?}");
@@ -145,7 +145,7 @@ fn stream_size_limit_keeps_newest_batch() {
     for n in 0..500 {
         for (id, count, len) in sizes {
             if n < count {
-                log.stream(stream(id)).append(Batch::one(&payload(n, len))).unwrap();
+                log.stream(stream(id)).append(Batch::one(payload(n, len))).unwrap();
             }
         }
         if n % 90 == 0 {
@@ -171,7 +171,7 @@ fn stream_size_limit_keeps_newest_batch() {
     let log = open(&options, &storage);
     log.run_maintenance().unwrap();
     assert_eq!(read_all(&log), remaining);
-    let last = log.stream(stream(4)).append(Batch::one(&payload(1, 9_000))).unwrap();
+    let last = log.stream(stream(4)).append(Batch::one(payload(1, 9_000))).unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(log_offsets(&log, stream(4)), [last.first_log_offset.0]);
 }
@@ -343,7 +343,7 @@ fn slow_disk_does_not_delay_next_round() {
     for n in 0..2 {
         let before = log.stats().retention.purged_records;
         for k in 0..200 {
-            log.stream(stream(1)).append(Batch::one(&payload(n * 200 + k, 2_000))).unwrap();
+            log.stream(stream(1)).append(Batch::one(payload(n * 200 + k, 2_000))).unwrap();
         }
         wait_until("records are dropped", || log.stats().retention.purged_records > before);
     }
@@ -396,8 +396,8 @@ fn deleted_records_after_a_fork_do_not_count_towards_a_size_limit() {
 fn purged_part_of_batch_does_not_count_towards_a_size_limit() {
     for limit in size_limits(100_000) {
         let logs = after_retention(limit, |log| {
-            let mut uneven = Batch::one(&payload(0, 90_000));
-            (1..10).for_each(|n| uneven.push(&payload(n, 10)));
+            let mut uneven = Batch::one(payload(0, 90_000));
+            (1..10).for_each(|n| uneven.push(payload(n, 10)));
             let large = log.stream(stream(1)).append(&uneven).unwrap().first_seq_id;
             log.run_maintenance().unwrap();
             log.stream(stream(1)).purge(large).unwrap();

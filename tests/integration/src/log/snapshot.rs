@@ -17,7 +17,7 @@ use testkit::{
 
 #[track_caller]
 fn assert_no_findings(storage: &dyn Storage) {
-    let report = check::verify(storage, &mut |_| {}).unwrap();
+    let report = check::verify_storage(storage, &mut |_| {}).unwrap();
     assert!(report.findings.is_empty(), "{:#?}", report.findings);
 }
 
@@ -224,7 +224,7 @@ fn memory_log_can_be_copied() {
 #[test]
 fn files_are_copied_without_hard_link_support() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());
+    let disk = Arc::new(DiskStorage::create(dir.path().join("log")).unwrap());
     let log =
         small_options().open_storage(Arc::new(HookedStorage::around(disk, no_hook(), no_hook()))).unwrap();
     for n in 0..60 {
@@ -309,7 +309,7 @@ fn corrupt_origin_file_changes_id_and_keeps_records() {
         fs::write(copy.join("ORIGIN"), bytes).unwrap();
         assert_eq!(Log::open_read_only(&copy).unwrap().id(), None);
         let storage = || DiskStorage::existing(&copy).unwrap();
-        let verify = || check::verify(&storage(), &mut |_| {}).unwrap();
+        let verify = || check::verify_storage(&storage(), &mut |_| {}).unwrap();
         let report = verify();
         assert!(!report.is_clean() && report.findings.iter().all(|finding| finding.file == "ORIGIN"));
         if repaired {

@@ -176,7 +176,7 @@ fn incomplete_backup_is_not_restored() {
     }
     assert!(Log::restore(backup, &restored).unwrap_err().is_corruption());
     let storage = DiskStorage::existing(backup).unwrap();
-    assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+    assert!(!check::verify_storage(&storage, &mut |_| {}).unwrap().is_clean());
     assert!(check::repair(backup, backup.with_file_name("repaired"), &mut |_| {}).unwrap().has_unknown_loss);
     paths(backup, "").iter().for_each(|path| Corruption::Remove.apply(path));
     assert!(matches!(Log::restore(backup, &restored), Err(Error::NotALog { .. })));
@@ -272,7 +272,7 @@ fn new_directory_is_private_while_it_is_filled() {
         let _ = marker.exists().then(|| tx.send(mode(marker.parent().unwrap())));
         Ok(())
     };
-    let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());
+    let disk = Arc::new(DiskStorage::create(dir.path().join("log")).unwrap());
     let storage = HookedStorage::around(disk, Arc::new(observe), no_hook());
     let log = options().open_storage(Arc::new(storage)).unwrap();
     log.stream(stream(1)).append(batch(0, 1, 4_000)).unwrap();

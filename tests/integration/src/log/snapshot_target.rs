@@ -103,7 +103,7 @@ fn unfinished_snapshot_is_rejected() {
         assert_rejected(Log::open(&unfinished).map(drop));
         assert_rejected(Log::open_read_only(&unfinished).map(drop));
         let storage = || DiskStorage::existing(&unfinished).unwrap();
-        assert_rejected(check::verify(&storage(), &mut |_| {}).map(drop));
+        assert_rejected(check::verify_storage(&storage(), &mut |_| {}).map(drop));
         assert_rejected(
             check::repair(&unfinished, unfinished.with_file_name("repaired"), &mut |_| {}).map(drop),
         );

@@ -49,7 +49,7 @@ fn stream_reader_continues_after_free_roll_and_checkpoint() {
 #[test]
 fn log_reader_continues_after_free_and_roll() {
     let (log, first) = three_segment_log();
-    let mut reader = log.reader(first..).unwrap();
+    let mut reader = log.read(first..).unwrap();
     assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
     assert!(reader.next_record().unwrap().is_none());
     let second = free_and_roll(&log, first);
@@ -111,7 +111,7 @@ fn reader_follows_segment_replaced_after_failed_append() {
     {
         let storage = FaultyStorage::default();
         let log = open(&options, &storage);
-        let mut log_reader = log.reader(..).unwrap();
+        let mut log_reader = log.read(..).unwrap();
         let mut stream_reader = log.stream(stream(1)).read(..).unwrap();
         let mut seen = Vec::new();
         let mut seen_in_stream = Vec::new();

@@ -53,7 +53,7 @@ fn search_matches_linear_scan() {
                     storage.advance([0, 0, 1, 5, 700, -300][rng.usize(..6)]);
                     let mut batch = Batch::new();
                     let len = [10, 300, 5_000, 9_000][rng.usize(..4)];
-                    (0..=rng.u64(..3)).for_each(|k| batch.push(&payload(k, len)));
+                    (0..=rng.u64(..3)).for_each(|k| batch.push(payload(k, len)));
                     log.stream(id).append(&batch).unwrap();
                 }
                 14 => drop(log.stream(id).cursor("a").advance(log.committed())),
@@ -83,7 +83,7 @@ fn populated_log(options: &Options) -> (ClockedStorage, Log) {
     let storage = ClockedStorage::at(1);
     let log = open(options, &storage);
     for n in 0..240 {
-        log.stream(stream(n % 3)).append(Batch::one(&payload(n as u64, 4_000))).unwrap();
+        log.stream(stream(n % 3)).append(Batch::one(payload(n as u64, 4_000))).unwrap();
         storage.advance(1);
     }
     (storage, log)
@@ -119,7 +119,7 @@ fn search_tolerates_corruption() {
         file.write_at(&vec![0xee; len.min(file.size().unwrap() - position) as usize], position).unwrap();
         let log = open(&small_options(), &corrupt);
         let intact: Vec<_> =
-            log.reader(..).unwrap().filter_map(Result::ok).map(|record| record.seq_id).collect();
+            log.read(..).unwrap().filter_map(Result::ok).map(|record| record.seq_id).collect();
         let check = |log: &Log, context: &str| {
             for instant in 1..=240 {
                 let actual = log.first_seq_id_since(instant).unwrap();
@@ -146,7 +146,7 @@ fn follower_search_tolerates_merged_segments() {
     let storage = Arc::new(MemoryStorage::new());
     let log = manual_options().open_storage(storage.clone()).unwrap();
     for n in 0..90 {
-        log.stream(stream(n % 3)).append(Batch::one(&payload(n as u64, 4_000))).unwrap();
+        log.stream(stream(n % 3)).append(Batch::one(payload(n as u64, 4_000))).unwrap();
     }
     (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));
     let followers = [(); 3].map(|()| small_options().open_storage_read_only(storage.clone()).unwrap());
@@ -178,7 +178,7 @@ fn timestamps(steps: &[Step]) -> Vec<i64> {
         match step {
             Step::Append(_) => {}
             Step::Roll(_) => {
-                log.stream(stream(2)).append(Batch::one(&payload(1, 60_000))).unwrap();
+                log.stream(stream(2)).append(Batch::one(payload(1, 60_000))).unwrap();
             }
             Step::Close(_) => {
                 log.close().unwrap();

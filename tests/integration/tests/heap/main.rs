@@ -34,7 +34,7 @@ fn many_streams_use_little_heap_and_io(rounds: u64) {
     for round in 0..rounds {
         for n in 0..STREAMS {
             batch.clear();
-            batch.push(&payload(round * STREAMS + n, RECORD_BYTES));
+            batch.push(payload(round * STREAMS + n, RECORD_BYTES));
             log.stream(stream(u128::from(n))).append(&batch).unwrap();
         }
         peak = peak.max(heap_bytes() - before);
@@ -82,10 +82,10 @@ fn steady_appends_do_not_allocate() {
         let stream = log.stream(stream(1));
         // Outgrow the small segments that a new log starts with, because starting a segment allocates.
         for _ in 0..24 {
-            stream.append(Batch::one(&payload(0, 256 << 10))).unwrap();
+            stream.append(Batch::one(payload(0, 256 << 10))).unwrap();
             log.run_maintenance().unwrap();
         }
-        let batch = Batch::one(&payload(1, 256));
+        let batch = Batch::one(payload(1, 256));
         let mut pending = Vec::with_capacity(8);
         let mut count_allocations = || {
             let before = allocations();
@@ -123,7 +123,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
         .durability(Durability::Buffered(None));
     let log = options.open(directory.path()).unwrap();
     // Keep one record live throughout.
-    log.stream(stream(9)).append(Batch::one(&payload(0, 100_000))).unwrap();
+    log.stream(stream(9)).append(Batch::one(payload(0, 100_000))).unwrap();
     log.stream(stream(9)).cursor("stalled").advance(SeqId(0)).unwrap();
     let record = payload(1, 2_000);
     let mut after_fill = Vec::new();
@@ -151,7 +151,7 @@ fn repeated_fill_and_purge_uses_constant_space() {
     // A background thread may briefly hold a buffer for an index or a checkpoint.
     wait_until("the heap returns to its baseline", || heap_bytes().saturating_sub(heap_sizes[3]) < 64 << 10);
     assert_eq!(log.stream(stream(0)).stats().unwrap().last_log_offset, LogOffset(7 * 105 * 50));
-    assert_eq!(log.reader(..).unwrap().count(), 1);
+    assert_eq!(log.read(..).unwrap().count(), 1);
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn slow_subscriber_does_not_grow_heap() {
         })
         .unwrap();
     let mut batch = Batch::new();
-    (0..50).for_each(|n| batch.push(&payload(n, 2_000)));
+    (0..50).for_each(|n| batch.push(payload(n, 2_000)));
     // Warm up until the buffers and segments have reached their full size.
     for _ in 0..200 {
         log.stream(stream(1)).append(&batch).unwrap();

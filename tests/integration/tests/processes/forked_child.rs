@@ -71,7 +71,7 @@ fn log_calls_fail_in_child() {
             let done = &done;
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
-                    log.stream(StreamId::from_u128(n)).append(Batch::one(&[0; 2_000])).unwrap();
+                    log.stream(StreamId::from_u128(n)).append(Batch::one([0; 2_000])).unwrap();
                 }
             });
         }
@@ -81,7 +81,7 @@ fn log_calls_fail_in_child() {
             let options = idempotent(ProducerId::from_u128(1), n as u64);
             let pending =
                 log.stream(StreamId::from_u128(9)).submit(with_options(["parent"], &options)).unwrap();
-            let reader = log.reader(..).unwrap();
+            let reader = log.read(..).unwrap();
             let result = passing.then(|| run_in_child(|| count_rejected_calls(&log, pending, reader)));
             passing = result == Some(Some(8));
             result

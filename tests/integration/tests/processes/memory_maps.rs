@@ -53,7 +53,7 @@ fn segments_may_exceed_the_limit_on_locked_memory() {
         let log = options.open(directory.path()).unwrap();
         (0..4_000).for_each(|n| _ = log.stream(stream(1)).append(batch(n, 1, 4_000)).unwrap());
         log.sync().unwrap();
-        assert_eq!(log.reader(..).unwrap().map(Result::unwrap).count(), 4_000);
+        assert_eq!(log.read(..).unwrap().map(Result::unwrap).count(), 4_000);
         log.close().unwrap();
     });
 }
@@ -75,7 +75,7 @@ fn positioned_mode_maps_no_file() {
                 fs::File::create(entry.unwrap().path()).unwrap();
             }
             let _ = log.stream(stream(1)).append(batch(0, 1, 100));
-            assert!(log.reader(..).unwrap().next().unwrap().is_err());
+            assert!(log.read(..).unwrap().next().unwrap().is_err());
         }
     });
 }

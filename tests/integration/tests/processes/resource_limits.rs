@@ -73,7 +73,7 @@ fn read_and_measure(log: &Log, directory: &Path, segments: u64) -> (usize, usize
     let last = log.committed().0;
     assert!(last >= segments);
     let mut count = 0;
-    for record in log.reader(..).unwrap() {
+    for record in log.read(..).unwrap() {
         count += u64::from(record.unwrap().payload.len() == RECORD_BYTES);
     }
     assert!(count >= segments);
@@ -168,7 +168,7 @@ fn large_segments(directory: &Path, _segments: u64) {
     for n in 0..180 {
         log.stream(stream(1)).append(batch(n, 1, 1 << 20)).unwrap();
     }
-    let count = log.reader(..).unwrap().map(|record| record.unwrap().payload.len()).sum::<usize>();
+    let count = log.read(..).unwrap().map(|record| record.unwrap().payload.len()).sum::<usize>();
     assert_eq!(count, 180 << 20);
     assert!(usage(&directory).0 <= 24);
     log.close().unwrap();

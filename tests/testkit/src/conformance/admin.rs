@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{conditional, idempotent};
-use stratalog::ingest::{Error, OperationRecord, PendingSubmit};
+use stratalog::ingest::{Error, OperationRecord, PendingAppend};
 use stratalog::{
     CompactOptions, Condition, Error as LogError, LogOffset, ProducerId, Retention, SeqId, Start, StreamId,
     StreamName,
@@ -77,7 +77,7 @@ pub(super) fn names_that_resemble_ids_are_names(ingest: &Client) -> TestResult {
     let id: StreamId = digits.parse()?;
     let mut names: [StreamName; 3] = [digits.into(), digits.to_uppercase().into(), id.into()];
     for name in &names {
-        assert_eq!(ingest.collection(name).append(&records(0..1))?.first_log_offset, LogOffset(1));
+        assert_eq!(ingest.collection(name).append(records(0..1))?.first_log_offset, LogOffset(1));
     }
     names.sort_by_key(StreamName::id);
     let listed = ingest.collections()?;
@@ -106,7 +106,7 @@ pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestR
         ] {
             let options = conditional(condition);
             check(orders.append((&batch, &options)).err(), expected);
-            check(orders.submit((&batch, &options)).and_then(PendingSubmit::wait).err(), expected);
+            check(orders.submit((&batch, &options)).and_then(PendingAppend::wait).err(), expected);
         }
         check(orders.read_offsets(LogOffset(9)..).err(), "at most 4, the next log offset of stream @");
         check(orders.continue_at(LogOffset(9)).err(), " @");
@@ -133,7 +133,7 @@ pub(super) fn errors_identify_collection_as_caller_did(ingest: &Client) -> TestR
         ingest.wait_until_stopped(subscription.id())?;
         let reason = subscription.status().last_error.map(|message| LogError::Invalid(message).into());
         check(reason, "stream @ was deleted");
-        check(pull.next_batch(Some(crate::TIMEOUT)).err().map(Error::from), purged);
+        check(pull.next_batch(Some(crate::TIMEOUT)).err(), purged);
         check(orders.pull(start()).err(), purged);
         check(orders.subscribe(start(), |_| Ok(())).err(), purged);
         check(orders.read(at[1]..).err(), purged);

@@ -46,7 +46,7 @@ fn from_cursor(name: &str) -> SubscribeOptions {
 
 /// Appends `count` records and returns the last SeqId.
 fn append(ingest: &Ingest, name: &str, count: u64) -> Result<SeqId> {
-    Ok(ingest.collection(name).append(&records(0..count))?.last_seq_id().unwrap())
+    Ok(ingest.collection(name).append(records(0..count))?.last_seq_id().unwrap())
 }
 
 /// Creates a log-wide cursor whose consumer is not running.
@@ -453,8 +453,8 @@ pub(super) fn reserved_stream_is_not_a_collection(ingest: &Client) -> TestResult
     append(ingest, "a", 1)?;
     let reserved = ingest.collection(StreamId::ALL);
     for result in [
-        reserved.append(&records(0..1)).map(drop),
-        reserved.submit(&records(0..1)).map(drop),
+        reserved.append(records(0..1)).map(drop),
+        reserved.submit(records(0..1)).map(drop),
         reserved.continue_at(LogOffset(5)),
         reserved.delete(),
         ingest.collection("a").fork(StreamId::ALL, LogOffset(1)).map(drop),

@@ -1,7 +1,7 @@
 //! Batch atomicity, limits and idempotent retries.
 
-use stratalog::backend::AppendOptions;
 use stratalog::ingest::{Encoding, Error, OperationRecord, Result};
+use stratalog::internal::AppendOptions;
 use stratalog::{Condition, Error as LogError, LogOffset, ProducerId, SeqId, SubscribeOptions};
 
 use super::support::*;
@@ -12,7 +12,7 @@ pub(super) fn empty_batch_writes_nothing(ingest: &Client) -> TestResult {
     assert_eq!(ingest.submit_embeddings(collection(1), &[])?, []);
     let options = AppendOptions::default();
     assert_eq!(ingest.submit_async(collection(1), &[], &options)?.wait()?.count, 0);
-    assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
+    assert_eq!(ingest.status()?.committed, SeqId(0));
     assert_eq!(ingest.submit_with(collection(1), &[record(0)], &options)?.first_log_offset, LogOffset(1));
     Ok(())
 }
@@ -87,7 +87,7 @@ pub(super) fn oversized_batch_is_rejected(ingest: &Client) -> TestResult {
         let limit = limit as u64;
         assert_err!(result, Error::BatchSize { size, limit: max } if (size, max) == (limit + 1, limit));
     }
-    assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
+    assert_eq!(ingest.status()?.committed, SeqId(0));
     Ok(())
 }
 
@@ -98,7 +98,7 @@ pub(super) fn invalid_record_rejects_whole_batch(ingest: &Client) -> TestResult 
         let batch = [record(0), invalid, record(2)];
         assert_err!(ingest.submit_embeddings(collection(1), &batch), Error::Record { index: 1, .. });
     }
-    assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
+    assert_eq!(ingest.status()?.committed, SeqId(0));
     Ok(())
 }
 
@@ -151,7 +151,7 @@ pub(super) fn retry_is_idempotent(ingest: &Client) -> TestResult {
     for sequence in 1..=3 {
         let first = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
         ingest.submit(2, 0..1)?;
-        let newest = ingest.status()?.newest_seq_id;
+        let newest = ingest.status()?.committed;
         for _ in 0..2 {
             let retry = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
             assert_eq!(retry, first, "sequence = {sequence}");
@@ -159,7 +159,7 @@ pub(super) fn retry_is_idempotent(ingest: &Client) -> TestResult {
         let async_retry =
             ingest.submit_async(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?.wait()?;
         assert_eq!(async_retry, first, "sequence = {sequence}");
-        assert_eq!(ingest.status()?.newest_seq_id, newest);
+        assert_eq!(ingest.status()?.committed, newest);
     }
     assert_eq!(record_count(ingest)?, 9);
     Ok(())

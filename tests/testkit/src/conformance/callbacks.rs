@@ -8,8 +8,8 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::backend::AppendOptions;
-use stratalog::{CommitObserver, Delivery, SeqId, Start, StreamId, SubscribeOptions};
+use stratalog::internal::{AppendOptions, CommitObserver};
+use stratalog::{Delivery, SeqId, Start, StreamId, SubscribeOptions};
 
 use super::TestResult;
 use super::support::*;

@@ -1,8 +1,8 @@
 //! Conditional submits and their conflicts.
 
 use crate::conditional;
-use stratalog::backend::AppendOptions;
 use stratalog::ingest::{Error, OperationRecord, Result};
+use stratalog::internal::AppendOptions;
 use stratalog::{Condition, Error as LogError, LogOffset, SeqId};
 
 use super::TestResult;
@@ -38,7 +38,7 @@ pub(super) fn offset_conflict_reports_both_offsets(ingest: &Client) -> TestResul
                 if (stream.id(), expected, next) == (collection(1), LogOffset(offset), LogOffset(4))
         );
     }
-    assert_eq!(ingest.status()?.newest_seq_id, at[3]);
+    assert_eq!(ingest.status()?.committed, at[3]);
     Ok(())
 }
 

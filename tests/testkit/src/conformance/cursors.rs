@@ -1,7 +1,7 @@
 //! Durable cursors and backlogs.
 
-use stratalog::backend::CursorUpdate;
 use stratalog::ingest::{Consumer as _, Error};
+use stratalog::internal::CursorUpdate;
 use stratalog::{Cursor, Error as LogError, LogOffset, PullOptions, SeqId, Start, SubscribeOptions};
 
 use super::support::*;
@@ -39,7 +39,7 @@ pub(super) fn collection_handle_takes_seq_ids(ingest: &Client) -> TestResult {
     };
     ingest.submit(2, 0..2)?;
     let handle = ingest.collection("named");
-    let first = handle.append(&records(0..5))?.first_seq_id;
+    let first = handle.append(records(0..5))?.first_seq_id;
     assert!(ingest.collections()?.iter().any(|info| info.name.as_deref() == Some("named")));
     assert_eq!(offsets(handle.read(first.next()..SeqId(first.0 + 3))?)?, [2, 3]);
     assert_eq!(offsets(handle.read(first..=first.next())?)?, [1, 2]);

@@ -84,7 +84,7 @@ pub(super) fn deletion_fails_pull_consumer_with_cursor(ingest: &Client) -> TestR
     ingest.delete_log(collection(1))?;
     ingest.submit(1, 1..2)?;
     for _ in 0..2 {
-        assert_err!(pull.next_batch(None).map_err(Error::from), Error::Log(LogError::Deleted { .. }));
+        assert_err!(pull.next_batch(None), Error::Log(LogError::Deleted { .. }));
     }
     Ok(())
 }

@@ -6,8 +6,8 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{LogRecord, Result};
+use stratalog::ingest::Result;
+use stratalog::internal::AppendOptions;
 use stratalog::{
     Delivery, Error as LogError, PullOptions, SeqId, Start, SubscribeOptions, SubscriptionState,
 };
@@ -129,7 +129,6 @@ pub(super) fn pull_returns_stored_then_live_records(ingest: &Client) -> TestResu
         actual.extend(records);
     }
     producer.join()?.into_iter().collect::<Result<Vec<_>>>()?;
-    let actual = actual.into_iter().map(LogRecord::decode).collect::<std::result::Result<Vec<_>, _>>()?;
     assert_eq!(actual, ingest.read(1)?);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Closing, resetting and inspecting a backend.
 
-use stratalog::backend::AppendOptions;
 use stratalog::ingest::Error;
+use stratalog::internal::AppendOptions;
 use stratalog::{Error as LogError, LogOffset, SeqId, Start, SubscribeOptions};
 
 use super::support::*;
@@ -129,7 +129,7 @@ pub(super) fn status_lists_subscriptions_and_cursors(ingest: &Client) -> TestRes
         ingest.subscriber(1, SubscribeOptions::new().start(Start::Now).id(id))?;
     }
     let status = ingest.status()?;
-    assert!(status.newest_seq_id >= at[5]);
+    assert!(status.committed >= at[5]);
     let mut actual: Vec<_> = status.subscriptions.iter().map(|s| s.id.to_string()).collect();
     actual.sort_unstable();
     assert_eq!(actual, ["one", "two"]);

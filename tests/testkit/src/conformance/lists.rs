@@ -1,7 +1,7 @@
 //! The reads and saves that serve many collections at once.
 
-use stratalog::backend::{Advance, PageLimits, PageRequest, Save, SaveReport, Saved};
 use stratalog::ingest::{Error, Result};
+use stratalog::internal::{Advance, PageLimits, PageRequest, Save, SaveReport, Saved};
 use stratalog::{Error as LogError, LogOffset, SeqId};
 
 use super::TestResult;
@@ -47,7 +47,7 @@ pub(super) fn each_read_of_a_list_has_its_own_result(ingest: &Client) -> TestRes
     assert!(pages[3].clone()?.records.is_empty());
     let page = pages[4].clone()?;
     assert_eq!(Vec::from_iter(page.records.iter().map(|record| record.seq_id)), healthy[2..]);
-    assert_eq!(page.collection.status.newest_seq_id, healthy[3]);
+    assert_eq!(page.collection.status.last_seq_id, healthy[3]);
     assert_eq!(page.cursor.and_then(|state| state.cursor), Some(cursor));
     Ok(())
 }

@@ -3,7 +3,8 @@
 use std::sync::{Arc, mpsc};
 
 use stratalog::ingest::{Error, OperationRecord};
-use stratalog::{CommitObserver, Error as LogError, LogOffset, SeqId, StreamId, SubscribeOptions};
+use stratalog::internal::CommitObserver;
+use stratalog::{Error as LogError, LogOffset, SeqId, StreamId, SubscribeOptions};
 
 use super::support::*;
 use super::{Backend, TestResult};
@@ -18,7 +19,7 @@ pub(super) fn seq_ids_are_contiguous(ingest: &Client) -> TestResult {
         }
     }
     let newest = newest.into_iter().flatten().max();
-    assert_eq!(Some(ingest.status()?.newest_seq_id), newest);
+    assert_eq!(Some(ingest.status()?.committed), newest);
     Ok(())
 }
 
@@ -176,11 +177,11 @@ pub(super) fn seq_id_maps_to_log_offset(ingest: &Client) -> TestResult {
 
 pub(super) fn collection_status_is_current(ingest: &Client) -> TestResult {
     let before = ingest.collection(collection(1)).stats()?;
-    assert_eq!((before.newest_seq_id, before.purged), (SeqId(0), None));
+    assert_eq!((before.last_seq_id, before.purged), (SeqId(0), None));
     let assigned = ingest.submit(1, 0..3)?;
     let others = ingest.submit(2, 0..2)?;
     let status = ingest.collection(collection(1)).stats()?;
-    assert_eq!(status.newest_seq_id, assigned[2]);
+    assert_eq!(status.last_seq_id, assigned[2]);
     assert_eq!(status.log_offsets, LogOffset(1)..LogOffset(4));
     assert!(status.committed >= assigned[2]);
     assert!(!status.is_fork);

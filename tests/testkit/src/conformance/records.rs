@@ -20,13 +20,13 @@ fn check_round_trip(ingest: &Client, records: &[OperationRecord]) -> TestResult 
 
 pub(super) fn operations_round_trip(ingest: &Client) -> TestResult {
     let batch: Vec<_> = Operation::ALL
-        .into_iter()
+        .iter()
         .map(|operation| {
             let mut sample = record(operation.code().into()).document("a document").uri("file:///a");
-            sample.operation = operation;
+            sample.operation = *operation;
             sample
         })
-        .chain(Operation::ALL.into_iter().map(|operation| OperationRecord::new(operation, "bare")))
+        .chain(Operation::ALL.iter().copied().map(|operation| OperationRecord::new(operation, "bare")))
         .collect();
     check_round_trip(ingest, &batch)
 }

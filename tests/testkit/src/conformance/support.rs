@@ -5,11 +5,11 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Consume, Ingest, LogRecord, OperationRecord, PendingSubmit, Result};
+use stratalog::ingest::{Consume, Ingest, LogRecord, OperationRecord, PendingAppend, Pull, Result};
+use stratalog::internal::AppendOptions;
 use stratalog::{
-    Appended, ConsumeError, Cursor, LogOffset, Pull, PullOptions, PurgePoint, SeqId, StreamId,
-    SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
+    Appended, ConsumeError, Cursor, LogOffset, PullOptions, PurgePoint, SeqId, StreamId, SubscribeOptions,
+    SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 
 use super::{Backend, TestResult};
@@ -59,7 +59,7 @@ intercepted! {
         ingest.submit_embeddings(id, records);
     fn submit_with(id: StreamId, records: &[OperationRecord], options: &AppendOptions) -> Appended =
         ingest.collection(id).append((records, options));
-    fn submit_async(id: StreamId, records: &[OperationRecord], options: &AppendOptions) -> PendingSubmit =
+    fn submit_async(id: StreamId, records: &[OperationRecord], options: &AppendOptions) -> PendingAppend =
         ingest.collection(id).submit((records, options));
     fn purge_log(id: StreamId) -> Option<PurgePoint> = ingest.purge_log(id);
     fn purge_upto(id: StreamId, seq_id: SeqId) -> PurgePoint = ingest.collection(id).purge(seq_id);
@@ -103,9 +103,9 @@ impl Client {
     /// Returns the newest SeqId in the sequence that collection `n` uses.
     pub(super) fn newest(&self, n: u64) -> Result<SeqId> {
         Ok(if self.has_global_order {
-            self.status()?.newest_seq_id
+            self.status()?.committed
         } else {
-            self.collection(collection(n)).stats()?.newest_seq_id
+            self.collection(collection(n)).stats()?.last_seq_id
         })
     }
 

@@ -64,7 +64,7 @@ impl LogArgs {
 
     fn records(&self) -> Batch {
         let mut batch = Batch::new();
-        (0..self.batch).for_each(|_| batch.push(&vec![7; self.record_bytes]));
+        (0..self.batch).for_each(|_| batch.push(vec![7; self.record_bytes]));
         batch
     }
 

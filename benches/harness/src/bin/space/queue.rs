@@ -41,7 +41,7 @@ pub(crate) fn run(target: &LogArgs, args: &Args) -> Result<()> {
         let queue = ingest.collection("queue");
         return measure(target, args, || {
             (0..batches).try_for_each(|_| queue.append(&records).map(drop))?;
-            queue.purge(queue.stats()?.newest_seq_id)?;
+            queue.purge(queue.stats()?.last_seq_id)?;
             ingest.collection("kept").append(&[record(KEPT_BYTES)])?;
             Ok(batches * target.batch_bytes())
         });

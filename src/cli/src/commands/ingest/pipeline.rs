@@ -12,8 +12,8 @@ use std::time::Instant;
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Error, Ingest, PendingSubmit};
+use stratalog::ingest::{Error, Ingest, PendingAppend};
+use stratalog::internal::AppendOptions;
 use stratalog::{Error as LogError, SeqId};
 
 use super::chunks::{Chunk, Chunks};
@@ -174,7 +174,7 @@ impl<'a> Pipeline<'a> {
     fn wait_for_acks(
         &self,
         batches: &[StreamBatch],
-        pending: Vec<(PendingSubmit, Instant)>,
+        pending: Vec<(PendingAppend, Instant)>,
     ) -> Result<(), CliError> {
         batches
             .iter()
@@ -185,7 +185,7 @@ impl<'a> Pipeline<'a> {
     fn await_ack(
         &self,
         batch: &StreamBatch,
-        pending: PendingSubmit,
+        pending: PendingAppend,
         started: Instant,
     ) -> Result<(), CliError> {
         let appended = pending.wait().map_err(|error| batch_error(self.load, batch, error))?;

@@ -48,7 +48,7 @@ impl Summary {
         let counters = before.zip(log.log().map(|local| local.stats().commits));
         let last_seq_id = match acked.last_seq_id {
             Some(last) => last,
-            None => log.status()?.newest_seq_id,
+            None => log.status()?.committed,
         };
         let latencies = acked.latencies.as_ref().filter(|latencies| !latencies.is_empty());
         let micros = |quantile| Some(latencies?.value_at_quantile(quantile) as f64 / 1e3);

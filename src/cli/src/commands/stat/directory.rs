@@ -7,7 +7,8 @@ use std::time::SystemTime;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use stratalog::Log;
-use stratalog::stats::{CheckpointStats, DirectoryStats, SegmentStats, Watermarks};
+use stratalog::internal::{CheckpointStats, DirectoryStats, SegmentStats};
+use stratalog::stats::Watermarks;
 
 use super::row;
 use crate::collection::Names;

@@ -31,7 +31,7 @@ pub(crate) struct Args {
     /// List each collection, with the size of its unpurged records. In a repaired or restored log, this reads
     /// every record
     #[arg(long)]
-    streams: bool,
+    collections: bool,
     /// List each segment, with its live and dead bytes and the collection that pins it
     #[arg(long)]
     segments: bool,
@@ -77,10 +77,10 @@ impl<'a> Report<'a> {
         let target = args.log.target();
         let directory = log.log().map(|local| DirectoryReport::read(local, target.location)).transpose()?;
         let collections = log.collections()?;
-        let streams = log.log().filter(|_| args.streams).map(stratalog::Log::streams);
+        let streams = log.log().filter(|_| args.collections).map(stratalog::Log::streams);
         // Cursors are read after purge points, so that one that has just advanced does not look overrun.
         let status = log.status()?;
-        let may_have_gaps = args.streams && status.copy_of.is_some();
+        let may_have_gaps = args.collections && status.copy_of.is_some();
         Ok(Report {
             args,
             readable: if may_have_gaps { count_readable(log, &collections)? } else { BTreeMap::new() },
@@ -90,7 +90,7 @@ impl<'a> Report<'a> {
             names: Names::of(&collections),
             collections,
             directory,
-            sizes: if args.streams { log.collection_sizes()? } else { BTreeMap::new() },
+            sizes: if args.collections { log.collection_sizes()? } else { BTreeMap::new() },
             first_seq_ids: streams
                 .iter()
                 .flatten()
@@ -125,7 +125,7 @@ impl<'a> Report<'a> {
         let total = status.log_offsets.end.previous().0;
         let live = collection::live_records(status);
         let live = self.readable.get(id).map_or(live, |readable| live.min(*readable));
-        [Some(total), Some(live), self.first_seq_ids.get(id).copied(), Some(status.newest_seq_id.0)]
+        [Some(total), Some(live), self.first_seq_ids.get(id).copied(), Some(status.last_seq_id.0)]
     }
 }
 
@@ -140,8 +140,8 @@ impl Serialize for Report<'_> {
             }))
         });
         let mut object = self.directory.as_ref().map_or(json!({}), |directory| directory.to_json(names));
-        object["committed"] = status.newest_seq_id.0.into();
-        object["streams"] = collections.len().into();
+        object["committed"] = status.committed.0.into();
+        object["collections"] = collections.len().into();
         object["cursors"] = status.cursors.len().into();
         if let Some(version) = &status.service_version {
             object["service_version"] = version.as_str().into();
@@ -151,7 +151,7 @@ impl Serialize for Report<'_> {
         object["purge_points"] = purge_points.collect();
         object["copy_of"] =
             status.copy_of.as_ref().map(|(log, last)| json!({ "log": log, "seq_id": last.0 })).into();
-        if self.args.streams {
+        if self.args.collections {
             let list = collections.iter().map(|entry| {
                 let [records, live, first, last] = self.numbers(entry);
                 json!({
@@ -160,7 +160,7 @@ impl Serialize for Report<'_> {
                     "first_seq_id": first, "last_seq_id": last,
                 })
             });
-            object["stream_list"] = list.collect();
+            object["collection_list"] = list.collect();
         }
         object.serialize(serializer)
     }
@@ -178,13 +178,13 @@ impl fmt::Display for Report<'_> {
         }
         match &self.directory {
             Some(directory) => directory.write_watermarks(f)?,
-            None => row(f, "committed", status.newest_seq_id.to_string())?,
+            None => row(f, "committed", status.committed.to_string())?,
         }
         let purged = match collections.iter().filter(|entry| entry.status.purged.is_some()).count() {
             0 => String::new(),
             purged => format!(", {} of them purged", count(purged as u64)),
         };
-        row(f, "streams", format!("{}{purged}", count(collections.len() as u64)))?;
+        row(f, "collections", format!("{}{purged}", count(collections.len() as u64)))?;
         row(f, "cursors", count(status.cursors.len() as u64))?;
         for cursor in &self.log_wide_cursors {
             row(f, "log-wide", cursor.to_string())?;
@@ -211,7 +211,7 @@ impl fmt::Display for Report<'_> {
         if let Some(directory) = &self.directory {
             directory.write_files(f, names, self.args.segments)?;
         }
-        if self.args.streams {
+        if self.args.collections {
             let rows = collections.iter().map(|entry| {
                 let numbers = self.numbers(entry).map(|number| number.map_or("-".to_owned(), count));
                 std::iter::once(names.get(entry.id))

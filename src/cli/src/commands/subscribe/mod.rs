@@ -6,8 +6,8 @@ mod start;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use stratalog::backend::MAX_TURN;
 use stratalog::ingest::Ingest;
+use stratalog::internal::MAX_TURN;
 use stratalog::{Error, Log, Record, SeqId, StreamName};
 
 use crate::collection::Names;

@@ -85,7 +85,7 @@ class Adapter:
         return sum(self.store.applier.backlogs().values())
 
     def flush(self, timeout: float | None) -> int:
-        seq_id = self.store.log.newest_seq_id
+        seq_id = self.store.log.committed
         self.store.flush(timeout)
         self.store.dead_letters.report()
         return seq_id

@@ -41,7 +41,7 @@ pub(super) async fn scout(cluster: &Cluster, request: &ScoutLogsRequest) -> RpcR
 /// Returns the offsets that the compactor has yet to read, and the SeqId of the collection's newest record.
 fn find_uncompacted(state: &State, id: StreamId) -> RpcResult<(ScoutLogsResponse, SeqId)> {
     let view = View::read(&state.ingest, id)?;
-    let CollectionStatus { log_offsets: offsets, newest_seq_id, .. } = state.ingest.collection(id).stats()?;
+    let CollectionStatus { log_offsets: offsets, last_seq_id, .. } = state.ingest.collection(id).stats()?;
     // A failover between the two reads can leave the cursor past the end.
     let start = view.compacted().next().max(offsets.start).min(offsets.end);
     let end = offsets.end;
@@ -51,7 +51,7 @@ fn find_uncompacted(state: &State, id: StreamId) -> RpcResult<(ScoutLogsResponse
         first_uncompacted_record_offset: start.0 as i64,
         is_sealed: false,
     };
-    Ok((response, newest_seq_id))
+    Ok((response, last_seq_id))
 }
 
 /// Reads a range of records.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use stratalog::backend::AppendOptions;
-use stratalog::ingest::{Error, PendingSubmit};
+use stratalog::ingest::{Error, PendingAppend};
+use stratalog::internal::AppendOptions;
 use stratalog::{Condition, LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;
@@ -61,7 +61,7 @@ async fn prepare(cluster: &Cluster, id: StreamId) -> RpcResult<View> {
     result
 }
 
-fn submit(cluster: &Cluster, view: &View, request: PushLogsRequest) -> RpcResult<PendingSubmit> {
+fn submit(cluster: &Cluster, view: &View, request: PushLogsRequest) -> RpcResult<PendingAppend> {
     let state = &cluster.state;
     let id = view.id;
     check_database(&request.database_name)?;

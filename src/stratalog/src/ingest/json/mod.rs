@@ -35,6 +35,7 @@ mod write;
 pub use parse::{parse_line, parse_metadata};
 pub use write::{write_line, write_metadata};
 
+use crate::ids::{LogOffset, SeqId};
 use crate::record::OperationRecord;
 
 /// A parsed line: a record and, optionally, its position in a log.
@@ -44,9 +45,9 @@ pub struct JsonLine {
     /// The collection, which the CLI gives as a name or a UUID.
     pub collection: Option<String>,
     /// The record's SeqId.
-    pub seq_id: Option<u64>,
+    pub seq_id: Option<SeqId>,
     /// The record's log offset.
-    pub log_offset: Option<u64>,
+    pub log_offset: Option<LogOffset>,
     /// The append time, in microseconds since the Unix epoch.
     pub unix_micros: Option<i64>,
     /// The record.
@@ -68,15 +69,52 @@ impl JsonLine {
 
 /// The optional fields that [`write_line`] writes before a record. All default to `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Envelope<'a> {
     /// The collection, which the CLI gives as a name or a UUID.
     pub collection: Option<&'a str>,
     /// The record's SeqId.
-    pub seq_id: Option<u64>,
+    pub seq_id: Option<SeqId>,
     /// The record's log offset.
-    pub log_offset: Option<u64>,
+    pub log_offset: Option<LogOffset>,
     /// The append time, in microseconds since the Unix epoch.
     pub unix_micros: Option<i64>,
+}
+
+impl<'a> Envelope<'a> {
+    /// Creates an envelope without any field.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets the collection.
+    #[must_use]
+    pub fn collection(mut self, collection: impl Into<Option<&'a str>>) -> Self {
+        self.collection = collection.into();
+        self
+    }
+
+    /// Sets the record's SeqId.
+    #[must_use]
+    pub fn seq_id(mut self, seq_id: impl Into<Option<SeqId>>) -> Self {
+        self.seq_id = seq_id.into();
+        self
+    }
+
+    /// Sets the record's log offset.
+    #[must_use]
+    pub fn log_offset(mut self, log_offset: impl Into<Option<LogOffset>>) -> Self {
+        self.log_offset = log_offset.into();
+        self
+    }
+
+    /// Sets the append time, in microseconds since the Unix epoch.
+    #[must_use]
+    pub fn unix_micros(mut self, unix_micros: impl Into<Option<i64>>) -> Self {
+        self.unix_micros = unix_micros.into();
+        self
+    }
 }
 
 /// The error returned when a line is not a valid operation record.

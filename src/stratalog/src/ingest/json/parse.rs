@@ -11,6 +11,7 @@ use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{JsonError, JsonLine};
+use crate::ids::{LogOffset, SeqId};
 use crate::record::{
     Embedding, Encoding, Metadata, MetadataValue, Operation, OperationRecord, SparseVector,
     find_duplicate_key,
@@ -82,8 +83,8 @@ fn read_line<'a>(line: Span<'a>) -> Result<JsonLine, JsonError> {
     let (encoding, embedding) = read_embedding(encoding, embedding)?;
     Ok(JsonLine {
         collection: string("collection", fields.collection)?,
-        seq_id: number("seq_id", fields.seq_id)?,
-        log_offset: number("log_offset", fields.log_offset)?,
+        seq_id: number("seq_id", fields.seq_id)?.map(SeqId),
+        log_offset: number("log_offset", fields.log_offset)?.map(LogOffset),
         unix_micros: fields.unix_micros.map(time).transpose()?,
         record: OperationRecord {
             id,

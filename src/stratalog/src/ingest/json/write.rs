@@ -18,7 +18,7 @@ use crate::record::{
 ///
 /// let record = OperationRecord::add("a").embedding([0.5f32]).metadata_entry("score", 1.0);
 /// let mut out = Vec::new();
-/// write_line(&mut out, Envelope { seq_id: Some(7), ..Envelope::default() }, &record)?;
+/// write_line(&mut out, Envelope::new().seq_id(stratalog::SeqId(7)), &record)?;
 /// let expected = r#"{"seq_id":7,"id":"a","operation":"ADD","embedding":[0.5],"metadata":{"score":1.0}}"#;
 /// assert_eq!(String::from_utf8_lossy(&out), format!("{expected}\n"));
 /// # Ok::<(), std::io::Error>(())

@@ -20,9 +20,10 @@ use std::sync::Arc;
 use super::member::Member;
 use crate::backend::MAX_LIST_LEN;
 use crate::ingest::{Error, Result};
+use crate::log::CommitObserver;
 use crate::pool::Task;
 use crate::sync::{Condvar, Instant, Mutex, MutexGuard};
-use crate::{CommitObserver, Error as LogError, StreamId};
+use crate::{Error as LogError, StreamId};
 
 /// The number of tasks that make visits, each of which may be waiting for a response or a lock.
 const VISITORS: usize = 16;

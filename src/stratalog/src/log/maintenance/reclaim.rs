@@ -278,7 +278,7 @@ mod tests {
         let options = Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller);
         let log = options.recycle(recycle).open_storage(storage.clone()).unwrap();
         let stream = StreamId::from_u128(1);
-        (0..9).for_each(|_| assert!(log.stream(stream).append(Batch::one(&[1; 20_000])).is_ok()));
+        (0..9).for_each(|_| assert!(log.stream(stream).append(Batch::one([1; 20_000])).is_ok()));
         log.run_maintenance().unwrap();
         let inner = &log.engine;
         let first = (inner.store.segments()[0].base(), inner.store.segments()[0].end_seq());

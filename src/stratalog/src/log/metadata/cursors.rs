@@ -28,8 +28,9 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Creates a value for a custom backend to return. To store a cursor, use
+    /// Creates a value for a remote backend to return. To store a cursor, use
     /// [`StreamCursor::advance`](crate::StreamCursor::advance).
+    #[doc(hidden)]
     #[must_use]
     pub fn new(stream: StreamId, name: impl Into<String>, seq_id: SeqId, log_offset: LogOffset) -> Self {
         Cursor { stream, name: name.into(), seq_id, log_offset }

@@ -36,8 +36,9 @@ pub struct PurgePoint {
 }
 
 impl PurgePoint {
-    /// Creates a value for a custom backend to return. To purge records, use
+    /// Creates a value for a remote backend to return. To purge records, use
     /// [`Stream::purge`](crate::Stream::purge).
+    #[doc(hidden)]
     #[must_use]
     pub const fn new(seq_id: SeqId, log_offset: LogOffset) -> Self {
         PurgePoint { seq_id, log_offset }

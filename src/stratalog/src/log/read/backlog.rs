@@ -26,7 +26,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Creates a value for a custom backend to return.
+    /// Creates a value for a remote backend to return.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(stream: StreamId, records: u64, first_log_offset: LogOffset, first_unix_micros: i64) -> Self {
         Backlog { stream, records, first_log_offset, first_unix_micros }

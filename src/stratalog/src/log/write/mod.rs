@@ -74,7 +74,8 @@ impl Appended {
     /// The result of appending an empty batch.
     pub(crate) const EMPTY: Appended = Appended::new(SeqId(0), LogOffset(0), 0);
 
-    /// Creates a value for a custom backend to return.
+    /// Creates a value for a remote backend to return.
+    #[doc(hidden)]
     #[must_use]
     pub const fn new(first_seq_id: SeqId, first_log_offset: LogOffset, count: u32) -> Self {
         Appended { first_seq_id, first_log_offset, count, is_repeated: false }
@@ -113,7 +114,8 @@ impl Appended {
     }
 }
 
-/// A batch in flight, returned by [`Stream::submit`](crate::Stream::submit).
+/// A batch in flight, returned by [`Stream::submit`](crate::Stream::submit) and
+/// [`Stream::append_async`](crate::Stream::append_async).
 ///
 /// Call [`wait`](Self::wait) to block until the batch is committed, or `.await` it on any executor. With
 /// [`Maintenance::Caller`](crate::Maintenance::Caller), the thread that waits or polls performs the commit,
@@ -122,14 +124,17 @@ impl Appended {
 /// The future's [`Waker`](std::task::Waker) runs on the committing thread, and should only schedule its task,
 /// as ordinary executors do. Writing to the log or closing it from a waker fails with [`Error::Invalid`].
 ///
-/// Dropping a `PendingAppend` does not cancel the append. [`Log::sync`](crate::Log::sync) waits for it, and
-/// reports its failure.
-#[must_use = "the append may still fail; call `wait` or use `.await` to get its result"]
+/// Dropping the result of `submit` does not cancel the append. [`Log::sync`](crate::Log::sync) waits for it, and
+/// reports its failure. Dropping the result of `append_async` withdraws the batch if it is still waiting for room.
+#[must_use = "a batch is not known to be committed until `wait` or `.await` succeeds"]
 pub struct PendingAppend {
     appender: Arc<Appender>,
-    progress: Progress,
+    /// This is an error if `append_async` has rejected the batch.
+    progress: Result<Progress>,
     /// Whether barriers no longer need to report the batch's error.
     reported: AtomicBool,
+    /// Whether dropping this withdraws a batch that is waiting for room.
+    owns_waiting_batch: bool,
 }
 
 /// How far a batch has come on its way to a commit.
@@ -143,7 +148,23 @@ enum Progress {
 impl PendingAppend {
     pub(crate) fn submit(appender: &Arc<Appender>, append: &Append<'_>) -> Result<Self> {
         let progress = appender.submit(append)?;
-        Ok(PendingAppend { appender: Arc::clone(appender), progress, reported: AtomicBool::new(false) })
+        Ok(PendingAppend {
+            appender: Arc::clone(appender),
+            progress: Ok(progress),
+            reported: AtomicBool::new(false),
+            owns_waiting_batch: false,
+        })
+    }
+
+    /// Starts an append without blocking. Only the returned value reports its error.
+    pub(crate) fn start(appender: &Arc<Appender>, append: &Append<'_>) -> Self {
+        let progress = appender.start_append(append);
+        PendingAppend {
+            appender: Arc::clone(appender),
+            progress,
+            reported: AtomicBool::new(true),
+            owns_waiting_batch: true,
+        }
     }
 
     /// Blocks until the batch is committed.
@@ -154,7 +175,7 @@ impl PendingAppend {
     /// the batch. After any other error, the batch does not become visible while the log stays open.
     pub fn wait(self) -> Result<Appended> {
         self.appender.check_process()?;
-        let (appended, ticket) = match &self.progress {
+        let (appended, ticket) = match self.progress.as_ref().map_err(Error::clone)? {
             Progress::Empty => return Ok(Appended::EMPTY),
             Progress::Waiting(place) => {
                 self.report(self.appender.await_place(self.appender.lock(), place))?
@@ -168,15 +189,17 @@ impl PendingAppend {
     }
 
     /// Returns the result without blocking, or `None` if the batch is still in flight.
+    #[doc(hidden)]
     #[must_use]
     pub fn try_result(&self) -> Option<Result<Appended>> {
         let result = match &self.progress {
-            Progress::Empty => Ok(Appended::EMPTY),
-            Progress::Waiting(place) => match place.outcome()? {
+            Ok(Progress::Empty) => Ok(Appended::EMPTY),
+            Ok(Progress::Waiting(place)) => match place.outcome()? {
                 Ok((appended, ticket)) => ticket.try_result()?.map(|()| appended),
                 Err(error) => Err(error),
             },
-            Progress::Staged(appended, ticket) => ticket.try_result()?.map(|()| *appended),
+            Ok(Progress::Staged(appended, ticket)) => ticket.try_result()?.map(|()| *appended),
+            Err(error) => Err(error.clone()),
         };
         Some(self.report(result))
     }
@@ -184,9 +207,10 @@ impl PendingAppend {
     /// Returns the SeqIds and log offsets that the batch will have if its commit succeeds.
     ///
     /// They are known unless [`fail_if_full`](Batch::fail_if_full) was set and the volume was full.
+    #[doc(hidden)]
     #[must_use]
     pub fn tentative(&self) -> Option<Appended> {
-        match &self.progress {
+        match self.progress.as_ref().ok()? {
             Progress::Empty => Some(Appended::EMPTY),
             Progress::Waiting(place) => place.outcome()?.ok().map(|(appended, _)| appended),
             Progress::Staged(appended, _) => Some(*appended),
@@ -209,7 +233,7 @@ impl Future for PendingAppend {
         let this = &mut *self;
         this.appender.check_process()?;
         let must_commit = !this.appender.has_committer();
-        if let Progress::Waiting(place) = &this.progress {
+        if let Progress::Waiting(place) = this.progress.as_ref().map_err(Error::clone)? {
             let outcome = if must_commit {
                 Some(this.appender.await_place(this.appender.lock(), place))
             } else {
@@ -217,9 +241,9 @@ impl Future for PendingAppend {
             };
             let Some(outcome) = outcome else { return Poll::Pending };
             let (appended, ticket) = this.report(outcome)?;
-            this.progress = Progress::Staged(appended, ticket);
+            this.progress = Ok(Progress::Staged(appended, ticket));
         }
-        let Progress::Staged(appended, ticket) = &mut this.progress else {
+        let Ok(Progress::Staged(appended, ticket)) = &mut this.progress else {
             return Poll::Ready(Ok(Appended::EMPTY));
         };
         if must_commit && ticket.try_result().is_none() {
@@ -237,33 +261,12 @@ impl fmt::Debug for PendingAppend {
     }
 }
 
-/// The future returned by [`Stream::append_async`](crate::Stream::append_async).
-#[derive(Debug)]
-#[must_use = "dropping the future may withdraw the batch; use `submit` to append without awaiting"]
-pub struct AsyncAppend(Result<PendingAppend>);
-
-impl AsyncAppend {
-    pub(crate) fn new(appender: &Arc<Appender>, append: &Append<'_>) -> Self {
-        AsyncAppend(appender.start_append(append).map(|progress| PendingAppend {
-            appender: Arc::clone(appender),
-            progress,
-            reported: AtomicBool::new(true),
-        }))
-    }
-}
-
-impl Future for AsyncAppend {
-    type Output = Result<Appended>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(self.0.as_mut().map_err(|error| error.clone())?).poll(context)
-    }
-}
-
-impl Drop for AsyncAppend {
+impl Drop for PendingAppend {
     fn drop(&mut self) {
-        if let Ok(PendingAppend { appender, progress: Progress::Waiting(place), .. }) = &self.0 {
-            appender.withdraw(place);
+        if self.owns_waiting_batch
+            && let Ok(Progress::Waiting(place)) = &self.progress
+        {
+            self.appender.withdraw(place);
         }
     }
 }

@@ -370,7 +370,7 @@ impl<'a> MetadataView<'a> {
 
     /// Returns an owned copy of the metadata.
     #[must_use]
-    pub fn to_metadata(&self) -> Metadata {
+    fn to_metadata(&self) -> Metadata {
         let mut entries = Vec::with_capacity(self.count);
         entries.extend(self.iter().map(|(key, value)| (key.to_owned(), value.to_value())));
         Metadata::from_entries_unchecked(entries)

@@ -166,6 +166,7 @@ impl SimulatedStorage {
 
 /// Selects the unsynced changes that survive a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Survives {
     /// All unsynced changes are lost.
     Nothing,

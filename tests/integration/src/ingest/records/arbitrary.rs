@@ -87,7 +87,7 @@ fn metadata(u: &mut Unstructured<'_>) -> Result<Metadata> {
 
 /// Generates a valid record.
 pub(super) fn record(u: &mut Unstructured<'_>) -> Result<OperationRecord> {
-    let operation = *u.choose(&Operation::ALL)?;
+    let operation = *u.choose(Operation::ALL)?;
     let embedding = option(u, embedding)?;
     let encoding = match &embedding {
         Some(embedding) => Some(embedding.encoding()),
@@ -96,5 +96,11 @@ pub(super) fn record(u: &mut Unstructured<'_>) -> Result<OperationRecord> {
     let id = text(u)?;
     let document = option(u, text)?;
     let uri = option(u, text)?;
-    Ok(OperationRecord { id, operation, encoding, embedding, document, uri, metadata: option(u, metadata)? })
+    let mut record = OperationRecord::new(operation, id);
+    record.encoding = encoding;
+    record.embedding = embedding;
+    record.document = document;
+    record.uri = uri;
+    record.metadata = option(u, metadata)?;
+    Ok(record)
 }

@@ -6,6 +6,7 @@ use crate::ingest::records::arbitrary;
 use stratalog::ingest::{
     Embedding, Encoding, Envelope, JsonLine, MetadataValue, OperationRecord, parse_line, write_line,
 };
+use stratalog::{LogOffset, SeqId};
 use testkit::records::{complete_record, edge_cases};
 
 fn write(envelope: Envelope<'_>, record: &OperationRecord) -> String {
@@ -50,8 +51,7 @@ fn edge_cases_round_trip() {
 
 #[test]
 fn output_matches_golden_line() {
-    let envelope =
-        Envelope { collection: Some("c"), seq_id: Some(7), log_offset: Some(3), unix_micros: Some(-5) };
+    let envelope = Envelope::new().collection("c").seq_id(SeqId(7)).log_offset(LogOffset(3)).unix_micros(-5);
     let expected = concat!(
         r#"{"collection":"c","seq_id":7,"log_offset":3,"unix_micros":-5,"id":"id-1","operation":"UPSERT","#,
         r#""embedding":[1.0,-2.5,0.0],"document":"text","uri":"file:///x","metadata":{"#,
@@ -189,10 +189,14 @@ fn any_f32_round_trips() {
 fn any_envelope_round_trips() {
     arbtest(|u| {
         let collection: Option<String> = u.arbitrary()?;
-        let seq_id = u.arbitrary()?;
-        let log_offset = u.arbitrary()?;
-        let unix_micros = u.arbitrary()?;
-        let envelope = Envelope { collection: collection.as_deref(), seq_id, log_offset, unix_micros };
+        let seq_id = u.arbitrary::<Option<u64>>()?.map(SeqId);
+        let log_offset = u.arbitrary::<Option<u64>>()?.map(LogOffset);
+        let unix_micros: Option<i64> = u.arbitrary()?;
+        let envelope = Envelope::new()
+            .collection(collection.as_deref())
+            .seq_id(seq_id)
+            .log_offset(log_offset)
+            .unix_micros(unix_micros);
         let line = parse(&write(envelope, &OperationRecord::delete("a")));
         assert_eq!(line.envelope(), envelope);
         Ok(())

@@ -4,6 +4,7 @@ use arbtest::arbtest;
 
 use crate::ingest::records::arbitrary;
 use stratalog::ingest::{Envelope, parse_line, write_line};
+use stratalog::{LogOffset, SeqId};
 use testkit::records::complete_record;
 
 fn parse_error(line: &[u8]) -> (Option<usize>, String) {
@@ -211,8 +212,7 @@ fn long_input_is_truncated_in_errors() {
 
 fn line() -> Vec<u8> {
     let mut out = Vec::new();
-    let envelope =
-        Envelope { collection: Some("c"), seq_id: Some(7), log_offset: Some(3), unix_micros: Some(-5) };
+    let envelope = Envelope::new().collection("c").seq_id(SeqId(7)).log_offset(LogOffset(3)).unix_micros(-5);
     write_line(&mut out, envelope, &complete_record()).unwrap();
     out
 }

@@ -34,7 +34,7 @@ def status(arguments: argparse.Namespace) -> None:
             _describe(log, key, entry, states.get(key, CollectionState()), key in damaged)
             for key, entry in catalog.entries.items()
         ]
-        start, letters, newest = earliest_point(log, catalog), len(DeadLetters(log)), log.newest_seq_id
+        start, letters, newest = earliest_point(log, catalog), len(DeadLetters(log)), log.committed
     owner = current_owner(directory)
     usage = directory.disk_usage() | {"free": free_bytes(directory.path)}
     is_intact = not damaged and verify(directory.log)["clean"]

@@ -85,9 +85,9 @@ class Folder:
     def _forget_producers(self, now: float) -> None:
         """Keep the log's table of producers small. The previous pass has noted which ones are old by now."""
         noted, seq_id = map(int, self._notes.attributes().get("producers", b"0 0").split())
-        if now > noted + 2 * PRODUCER_SECONDS and self._log.stat()["producers"]:
+        if now > noted + 2 * PRODUCER_SECONDS and self._log.stats()["producers"]:
             self._log.forget_producers(seq_id)
-            self._notes.set_attribute("producers", b"%d %d" % (now, self._log.newest_seq_id))
+            self._notes.set_attribute("producers", b"%d %d" % (now, self._log.committed))
 
     def _note_purge(self) -> None:
         """Make sure that the log is compacted, even if this process is killed first."""
@@ -96,7 +96,7 @@ class Folder:
 
     def _remove_garbage(self) -> None:
         """Delete the streams that nothing refers to, and erase what has been purged."""
-        for name in self._log.stream_names().values():
+        for name in self._log.collection_names().values():
             if name.startswith((WRITES, COPIES)):
                 key = name.split("/")[2]
                 is_replaced = name.startswith(COPIES) and name != History(self._log, key).base().copy

@@ -272,7 +272,7 @@ mod tests {
     }
 
     fn assert_clean(storage: &MemoryStorage, context: &str) {
-        let report = check::verify(storage, &mut |_| {}).unwrap();
+        let report = check::verify_storage(storage, &mut |_| {}).unwrap();
         assert!(report.is_clean(), "{context}: {:?}", report.findings);
     }
 

@@ -51,7 +51,7 @@ use crate::sync::Instant;
 /// # let dir = tempfile::tempdir()?;
 /// # let log = Log::open(dir.path())?;
 /// # log.stream(StreamId::from_u128(1)).append(["hello"])?;
-/// for record in log.reader(SeqId(1)..)? {
+/// for record in log.read(SeqId(1)..)? {
 ///     println!("{}", record?.seq_id);
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -112,8 +112,8 @@ impl Reader {
     /// log.stream("orders").append(["created"])?;
     /// log.stream("drafts").delete()?;
     ///
-    /// assert!(log.reader(SeqId(1)..)?.next_record().is_err());
-    /// assert_eq!(log.reader(SeqId(1)..)?.skip_purged().next_record()?.unwrap().payload, "created");
+    /// assert!(log.read(SeqId(1)..)?.next_record().is_err());
+    /// assert_eq!(log.read(SeqId(1)..)?.skip_purged().next_record()?.unwrap().payload, "created");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[must_use]
@@ -141,9 +141,9 @@ impl Reader {
     /// let published = StreamId::named("published");
     /// log.stream(draft).append(["hello"])?;
     /// log.stream(draft).fork(published, LogOffset(1))?;
-    /// assert_eq!(log.reader(..)?.with_forks().count(), 2);
+    /// assert_eq!(log.read(..)?.with_forks().count(), 2);
     /// log.stream(draft).delete()?;
-    /// assert_eq!(log.reader(..)?.with_forks().count(), 1);
+    /// assert_eq!(log.read(..)?.with_forks().count(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
@@ -179,7 +179,7 @@ impl Reader {
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
     /// # log.stream(StreamId::from_u128(1)).append(["hello"])?;
-    /// let mut reader = log.reader(..)?;
+    /// let mut reader = log.read(..)?;
     /// let mut matches = Vec::new();
     /// let mut bytes = 0;
     /// while let Some(record) = reader.next_ref()? {
@@ -211,7 +211,8 @@ impl Reader {
     /// # Errors
     /// In addition to the errors of [`next_record`](Self::next_record), returns [`Error::Closed`] if the log
     /// is closed while waiting, and [`Error::WrongProcess`] in a forked child process, which would never be woken.
-    pub fn wait_record(&mut self, timeout: Option<Duration>) -> Result<Option<Record>> {
+    pub fn wait_record(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Option<Record>> {
+        let timeout = timeout.into();
         self.source().appender.check_process()?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
@@ -324,10 +325,10 @@ mod tests {
             let options = Options::new().segment_bytes(64 << 10).read_mode(read_mode);
             let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
             for n in 0..300_u32 {
-                let batch = Batch::one(&n.to_le_bytes().repeat(200));
+                let batch = Batch::one(n.to_le_bytes().repeat(200));
                 log.stream(StreamId::from_u128(u128::from(n % 2))).append(&batch).unwrap();
             }
-            let all_records = read_all(log.reader(..).unwrap());
+            let all_records = read_all(log.read(..).unwrap());
             let stream = read_all(log.stream(STREAM).read(..).unwrap());
             let segments = log.engine.store.segments();
             assert!(segments.len() > 3);
@@ -337,8 +338,8 @@ mod tests {
             let seq_id = SeqId(second + 5);
             let log_offset = LogOffset(second / 2 + 5);
             let readers = [
-                (log.reader(..), second + 10),
-                (log.reader(seq_id..), 10),
+                (log.read(..), second + 10),
+                (log.read(seq_id..), 10),
                 (log.stream(STREAM).read(..), second / 2 + 10),
                 (log.stream(STREAM).read_offsets(log_offset..), 10),
                 (log.stream(STREAM).read(seq_id..), 10),
@@ -360,7 +361,7 @@ mod tests {
             }
 
             // New readers see all records in the new files.
-            assert_eq!(read_all(log.reader(..).unwrap()), all_records);
+            assert_eq!(read_all(log.read(..).unwrap()), all_records);
             assert_eq!(read_all(log.stream(STREAM).read(..).unwrap()), stream);
             for record in &all_records {
                 assert_eq!(log.record(record.seq_id).unwrap().as_ref(), Some(record));

@@ -34,7 +34,8 @@ impl WithForks {
     ///
     /// # Errors
     /// See [`Reader::wait_record`].
-    pub fn wait_record(&mut self, timeout: Option<Duration>) -> Result<Option<Record>> {
+    pub fn wait_record(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Option<Record>> {
+        let timeout = timeout.into();
         let started = Instant::now();
         self.next_with(|reader| {
             reader.wait_record(timeout.map(|timeout| timeout.saturating_sub(started.elapsed())))

@@ -1,0 +1,28 @@
+//! What the other crates of this project need from the library.
+//!
+//! **This module is not part of the API, and can change in any release.** The same holds for the methods and fields of
+//! public types that are marked `#[doc(hidden)]`. The crates that use them require exactly this version of the library.
+
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
+use std::fmt::Display;
+
+pub use crate::backend::*;
+pub use crate::check::inspect::{Frame, InspectItem, inspect};
+pub use crate::format::control::Control;
+pub use crate::format::frame::Kind as FrameKind;
+pub use crate::format::segment_header::SegmentHeader;
+pub use crate::hub::{Incident, MAX_TURN, ReportLimit};
+pub use crate::ingest::admin::IngestAdmin;
+#[cfg(feature = "json")]
+pub use crate::ingest::json::{parse_metadata, write_metadata};
+pub use crate::log::CommitObserver;
+pub use crate::log::cancellation::Cancellation;
+pub use crate::log::stats::{CheckpointStats, DirectoryStats, FileStats, SegmentPin, SegmentStats};
+pub use crate::storage::location::Location;
+
+/// Logs and counts the failure of a background task, as the library does for its own.
+pub fn report_background_error(task: &str, error: &dyn Display) {
+    crate::telemetry::report_background_error(task, error);
+}
