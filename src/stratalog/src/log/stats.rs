@@ -89,7 +89,7 @@ pub struct DiskUsage {
     /// All the space that the log occupies, in bytes. This is the sum of the next five fields.
     pub log_bytes: u64,
     /// The used part of the segments, including purged records that have not been compacted.
-    /// [`DirectoryStats::segments`] shows which stream, fork or cursor keeps each segment.
+    /// `stratalog stat --segments` shows which stream, fork or cursor keeps each segment.
     pub segment_bytes: u64,
     /// The space for future records: the unused part of the segments, the spare and the recycled files. A
     /// read-only log counts the unused part of segments that it has not scanned as used.
