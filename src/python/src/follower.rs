@@ -142,32 +142,24 @@ impl Followers {
     ///
     /// If the service is not answering, this returns early, and the save continues in the background.
     pub(crate) fn stop(&self, follower: &Arc<Follower>, lease: impl Send + 'static) {
-        if follower.begin_stop() {
-            self.start_last_save(Arc::clone(follower), lease);
-            self.wait(PATIENCE);
+        if !follower.begin_stop() {
+            return;
+        }
+        match &self.remote_saves {
+            Some(saves) => saves.wait_for(saves.start(Arc::clone(follower), lease)),
+            None => _ = follower.save_last(|| false),
         }
     }
 
     /// Makes the last saves of all followers, and waits until each has succeeded or been given up.
     pub(crate) fn stop_all(&self) {
-        for follower in self.find(None) {
-            if follower.begin_stop() {
-                self.start_last_save(follower, ());
-            }
-        }
-        self.wait(Duration::MAX);
-    }
-
-    fn start_last_save(&self, follower: Arc<Follower>, lease: impl Send + 'static) {
+        let unsaved = self.find(None).into_iter().filter(|follower| follower.begin_stop());
         match &self.remote_saves {
-            Some(saves) => saves.start(follower, lease),
-            None => _ = follower.save_last(|| false),
-        }
-    }
-
-    fn wait(&self, patience: Duration) {
-        if let Some(saves) = &self.remote_saves {
-            saves.wait(patience);
+            Some(saves) => {
+                unsaved.for_each(|follower| _ = saves.start(follower, ()));
+                saves.wait_for_all();
+            }
+            None => unsaved.for_each(|follower| _ = follower.save_last(|| false)),
         }
     }
 
@@ -182,7 +174,7 @@ impl Followers {
 
 impl Drop for Followers {
     fn drop(&mut self) {
-        self.wait(Duration::MAX);
+        self.stop_all();
     }
 }
 
@@ -211,7 +203,8 @@ impl LastSaves {
         Ok(Arc::new(LastSaves { pool: Pool::new(MAX_SAVE_THREADS)?, progress, ended: Condvar::new() }))
     }
 
-    fn start(self: &Arc<Self>, follower: Arc<Follower>, lease: impl Send + 'static) {
+    /// Starts a save, and returns its number.
+    fn start(self: &Arc<Self>, follower: Arc<Follower>, lease: impl Send + 'static) -> u64 {
         let started = Instant::now();
         let mut progress = lock(&self.progress);
         if progress.unfinished.is_empty() {
@@ -237,14 +230,31 @@ impl LastSaves {
             }
             saves.ended.notify_all();
         });
+        number
     }
 
-    /// Blocks until the saves that have been started so far have ended, or none has succeeded for `patience`.
-    fn wait(&self, patience: Duration) {
+    /// Blocks until a save has ended, or the silence has outlasted [`PATIENCE`].
+    fn wait_for(&self, number: u64) {
+        self.wait(|progress| progress.unfinished.contains(&number).then(|| progress.silent_since + PATIENCE));
+    }
+
+    /// Blocks until every save has ended.
+    ///
+    /// Without a success, that takes one grace period in the queue and one for the request. The wait ends after a third,
+    /// because a save may need the caller in order to log its failure, as when a logging handler closes the log.
+    fn wait_for_all(&self) {
+        let started = Instant::now();
+        self.wait(|progress| {
+            let deadline = started.max(progress.silent_since) + 3 * Interrupt::SAVE_GRACE;
+            (!progress.unfinished.is_empty()).then_some(deadline)
+        });
+    }
+
+    /// Blocks for as long as `deadline` returns a time in the future.
+    fn wait(&self, deadline: impl Fn(&Progress) -> Option<Instant>) {
         let mut progress = lock(&self.progress);
-        let end = progress.next_number;
-        while progress.unfinished.first().is_some_and(|oldest| *oldest < end)
-            && let Some(remaining) = patience.checked_sub(progress.silent_since.elapsed())
+        while let Some(remaining) =
+            deadline(&progress).and_then(|end| end.checked_duration_since(Instant::now()))
         {
             (progress, _) =
                 self.ended.wait_timeout(progress, remaining).unwrap_or_else(PoisonError::into_inner);
