@@ -48,7 +48,10 @@ pub(crate) fn apply_retention(
 ) -> PyResult<u64> {
     let retention = options::for_retention(kwargs)?;
     let stream = stream.map(|stream| stream.0.id());
-    store.run_slow(kwargs.py(), move |ingest| ingest.apply_retention(&retention, stream))
+    store.run_slow(kwargs.py(), move |ingest| match stream {
+        Some(id) => ingest.collection(id).apply_retention(&retention),
+        None => ingest.apply_retention(&retention),
+    })
 }
 
 /// Writes a point-in-time copy of the log to `target`.

@@ -234,12 +234,12 @@ def test_read_from_a_purged_position_fails(ingest: Ingest, from_zero: bool) -> N
 
 def test_read_by_log_offset(ingest: Ingest) -> None:
     notes = ingest.collection("notes")
-    assert notes.stats() == (0, range(1, 1))
+    assert notes.stats() == stratalog.StreamStats(0, range(1, 1))
     first, _, last = notes.append(ids("a", "b", "c"))
     assert [record.id for record in notes.read_offsets(2)] == ["b", "c"]
     assert [record.id for record in notes.read_offsets(1, 3)] == ["a", "b"]
     assert notes.purge(first) == first
-    assert notes.stats() == (last, range(2, 4))
+    assert notes.stats() == stratalog.StreamStats(last, range(2, 4))
     with pytest.raises(errors.PurgedError):
         next(notes.read_offsets(1))
 
@@ -247,8 +247,8 @@ def test_read_by_log_offset(ingest: Ingest) -> None:
 def test_cursor_results_and_reset_error(ingest: Ingest) -> None:
     first, _, last = ingest.collection("notes").append(ids("a", "b", "c"))
     cursor = ingest.collection("notes").cursor("indexer")
-    assert cursor.advance(last) == ("indexer", last, 3)
-    assert cursor.rollback(first) == ("indexer", first, 1)
+    assert cursor.advance(last) == stratalog.Cursor("indexer", last, 3)
+    assert cursor.rollback(first) == stratalog.Cursor("indexer", first, 1)
     with pytest.raises(errors.CursorResetError) as excinfo:
         cursor.advance(last)
     assert excinfo.value.cursor == "indexer"
@@ -280,7 +280,7 @@ def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
     first, _, last = (ingest.collection("notes").append(ids("a"), producer=(7, n))[0] for n in (1, 2, 3))
     assert (ingest.last_sequence(7), ingest.last_sequence(8)) == (3, None)
     ingest.collection("notes").cursor("index").advance(first)
-    assert ingest.apply_retention("notes", max_stream_bytes=1) == 1
+    assert ingest.collection("notes").apply_retention(max_stream_bytes=1) == 1
     ingest.compact()
     (notes,) = ingest.collections()
     assert (notes.name, notes.last_seq_id, notes.log_offsets) == ("notes", last, range(2, 4))

@@ -27,7 +27,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "log",
         &["segment", "pool", "telemetry", "format", "storage", "batch", "options", "sync", "error", "ids"],
     ),
-    ("stream", &["hub", "log", "pool", "batch", "sync", "error", "ids"]),
+    ("stream", &["hub", "log", "pool", "batch", "options", "sync", "error", "ids"]),
     ("admin", &["log", "error", "ids"]),
     ("hub", &["log", "pool", "telemetry", "batch", "options", "sync", "error", "ids"]),
     ("record", &["log", "ids"]),

@@ -686,7 +686,10 @@ impl<'a> SessionRunner<'a> {
     }
 
     fn retain(&mut self, run: &mut Run<'_>, limits: Limits, stream: Option<u64>) -> CheckResult {
-        let apply = |log: &Log| log.apply_retention(&limits.to_retention(), stream.map(stream_id));
+        let apply = |log: &Log| match stream.map(stream_id) {
+            Some(id) => log.stream(id).apply_retention(&limits.to_retention()),
+            None => log.apply_retention(&limits.to_retention()),
+        };
         match self.enforce(run, &mut [Policy::one_off(limits, stream)], apply)? {
             Some((reported, purged)) if reported != purged => {
                 Err(Violation::new("P6", format!("a count of {purged} purged records"), reported.to_string()))

@@ -118,7 +118,7 @@ fn subscription_never_purges_past_a_cursor_that_is_being_created() {
 
 #[test]
 fn retention_never_purges_past_a_cursor_that_is_being_created() {
-    race_with_new_cursor(|log| _ = log.apply_retention(&Retention::new().max_log_bytes(1), None).unwrap());
+    race_with_new_cursor(|log| _ = log.apply_retention(&Retention::new().max_log_bytes(1)).unwrap());
 }
 
 #[test]

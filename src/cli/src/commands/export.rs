@@ -13,7 +13,8 @@ use crate::target::ReportArgs;
 /// integer vectors are in the column embedding_int32. The file appears only once it is fully written.
 ///
 /// Nothing is exported if the writer does not confirm its last commit within ten seconds, as after a crash. If
-/// records were lost, or are purged during the export, the file contains the others and the exit code is 1.
+/// records were lost, or are purged during the export, the exit code is 1, and the other records are
+/// written only if the file is new.
 ///
 /// This command is read-only and can run alongside a writer. It requires the `parquet` feature.
 #[derive(Debug, clap::Args)]

@@ -113,7 +113,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 
 /// Applies `retention` and returns the number of records purged. Explains why any expired ones remain.
 fn apply_retention(log: &Ingest, retention: &Retention, stream: Option<StreamId>) -> Result<u64, CliError> {
-    let records = log.apply_retention(retention, stream)?;
+    let records = match stream {
+        Some(id) => log.collection(id).apply_retention(retention)?,
+        None => log.apply_retention(retention)?,
+    };
     if let (Some(local), Some(age)) = (log.log(), retention.max_age) {
         let cutoff = jiff::Timestamp::now().as_microsecond().saturating_sub_unsigned(age.as_micros() as u64);
         let mut reader = stream.map_or_else(|| local.read(..), |stream| local.stream(stream).read(..))?;

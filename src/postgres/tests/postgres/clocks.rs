@@ -57,7 +57,9 @@ fn one_off_retention_trusts_the_clock() {
         log.submit_embedding(id, &record("a")).unwrap();
     }
     let limit = Retention::new().max_age(Duration::from_hours(30 * 24));
-    assert_eq!([Some(B), None, None].map(|id| log.apply_retention(&limit, id).unwrap()), [1, 2, 0]);
+    assert_eq!(log.collection(B).apply_retention(&limit).unwrap(), 1);
+    assert_eq!(log.apply_retention(&limit).unwrap(), 2);
+    assert_eq!(log.apply_retention(&limit).unwrap(), 0);
 }
 
 #[test]
@@ -71,7 +73,7 @@ fn size_limit_purges_in_order_of_appending() {
         log.submit_embedding(id, &OperationRecord::upsert("a").embedding(vec![0.5; 2_500])).unwrap();
     }
     for (kept, starts) in [(5, [2, 1]), (4, [3, 1]), (3, [3, 2]), (2, [4, 2]), (1, [4, 3])] {
-        log.apply_retention(&Retention::new().max_log_bytes(kept * 10_000 + 5_000), None).unwrap();
+        log.apply_retention(&Retention::new().max_log_bytes(kept * 10_000 + 5_000)).unwrap();
         assert_eq!([A, B].map(|id| log.collection(id).log_offsets().unwrap().start.0), starts);
     }
 }

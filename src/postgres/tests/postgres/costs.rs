@@ -99,9 +99,8 @@ fn operations_do_no_redundant_work() {
     assert_eq!(read(B), read(A));
 
     let limits = Retention::new().max_stream_bytes(1 << 30).max_log_bytes(1 << 30);
-    let cost = measure(&server, || {
-        (0..50).for_each(|_| assert_eq!(ingest.apply_retention(&limits, None).unwrap(), 0))
-    });
+    let cost =
+        measure(&server, || (0..50).for_each(|_| assert_eq!(ingest.apply_retention(&limits).unwrap(), 0)));
     assert!(cost.commits <= cost.background, "idle retention: {cost:?}");
 
     let daemon = &Daemon::start(&ingest);

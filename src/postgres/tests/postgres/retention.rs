@@ -77,9 +77,9 @@ fn size_limits_purge_the_same_records_as_a_directory() {
         let [expected, actual] = logs.each_ref().map(|log| {
             let start = log.collection(id).log_offsets().unwrap().start;
             match (action, log.collection(id).seq_id_at(start).unwrap()) {
-                (0, _) => log.apply_retention(&Retention::new().max_log_bytes(limit), None).ok(),
-                (1, _) => log.apply_retention(&Retention::new().max_stream_bytes(limit), None).ok(),
-                (2, _) => log.apply_retention(&Retention::new().max_stream_bytes(limit), Some(id)).ok(),
+                (0, _) => log.apply_retention(&Retention::new().max_log_bytes(limit)).ok(),
+                (1, _) => log.apply_retention(&Retention::new().max_stream_bytes(limit)).ok(),
+                (2, _) => log.collection(id).apply_retention(&Retention::new().max_stream_bytes(limit)).ok(),
                 (3, Some(first)) => {
                     log.collection(id).cursor("c").advance(first).ok().map(|cursor| cursor.log_offset.0)
                 }
@@ -111,7 +111,7 @@ fn replicas_enforce_a_size_limit_without_purging_too_much() {
     }
     thread::scope(|scope| {
         for replica in &replicas {
-            scope.spawn(|| replica.apply_retention(&limits, None).unwrap());
+            scope.spawn(|| replica.apply_retention(&limits).unwrap());
         }
     });
     let kept =

@@ -111,7 +111,7 @@ fn table_privileges_suffice() {
     ingest.collection(collection(1)).fork(id, LogOffset(2)).unwrap();
     let seq_id = ingest.submit_embedding(id, &record("e")).unwrap();
     ingest.collection(id).cursor("reader").advance(seq_id).unwrap();
-    assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1), None).unwrap(), 4);
+    assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1)).unwrap(), 4);
     ingest.status().unwrap();
     ingest.reset().unwrap();
     ingest.compact(&CompactOptions::new()).unwrap();

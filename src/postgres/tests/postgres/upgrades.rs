@@ -30,7 +30,7 @@ fn check_move(address: &str, move_log: impl FnOnce()) -> Ingest {
     assert_eq!(log.collection(A).read(first..).unwrap().count(), 2);
     (1..=2).for_each(|offset| assert_eq!(delivered.recv_timeout(TIMEOUT).unwrap().0, offset));
     log.submit_embedding(B, &record("c")).unwrap();
-    assert_eq!(log.apply_retention(&Retention::new().max_log_bytes(1), None).unwrap(), 2);
+    assert_eq!(log.apply_retention(&Retention::new().max_log_bytes(1)).unwrap(), 2);
     assert_eq!(log.collection(B).log_offsets().unwrap(), LogOffset(1)..LogOffset(2));
     log
 }

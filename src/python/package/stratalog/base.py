@@ -10,7 +10,8 @@ import threading
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple, TypedDict
+from dataclasses import dataclass
+from typing import Any, Literal, TypedDict
 from uuid import UUID
 
 from typing_extensions import Self, Unpack
@@ -103,7 +104,8 @@ class Options(CommonOptions, total=False):
     that you keep then holds its whole segment on the disk, even after a purge, and a disk error causes SIGBUS."""
 
 
-class StreamInfo(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class StreamInfo:
     """A stream or collection. ``log_offsets`` covers its unpurged records."""
 
     id: UUID
@@ -112,14 +114,16 @@ class StreamInfo(NamedTuple):
     log_offsets: range
 
 
-class StreamStats(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class StreamStats:
     """The last SeqId of a stream or collection, and the log offsets of its unpurged records."""
 
     last_seq_id: int
     log_offsets: range
 
 
-class Cursor(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Cursor:
     """A consumer's durable position. All records up to and including ``seq_id`` have been consumed."""
 
     name: str
@@ -226,6 +230,10 @@ class BaseStream:
         If there are no cursors, this removes nothing and returns ``None``.
         """
         return self._store.purge(self.name, None)
+
+    def apply_retention(self, **limits: Unpack[Retention]) -> int:
+        """Purge the stream down to ``limits`` without passing a cursor, and return the number of records."""
+        return _native.apply_retention(self._store, self.name, dict(limits))
 
     def delete(self) -> None:
         """Remove the stream's records, cursors, attributes and name. Its positions are not reused."""
@@ -366,12 +374,9 @@ class BaseLog:
         """
         return self._store.forget_producers(upto)
 
-    def apply_retention(self, stream: StreamName | None = None, /, **limits: Unpack[Retention]) -> int:
-        """Purge one stream or collection, or all, down to ``limits``, and return the number of records.
-
-        This never passes a cursor.
-        """
-        return _native.apply_retention(self._store, stream, dict(limits))
+    def apply_retention(self, **limits: Unpack[Retention]) -> int:
+        """Purge the whole log down to ``limits`` without passing a cursor, and return the number of records."""
+        return _native.apply_retention(self._store, None, dict(limits))
 
     def compact(self, **options: Unpack[Compaction]) -> dict[str, Any]:
         """Erase purged and deleted records from storage, and return statistics."""
@@ -420,7 +425,11 @@ def _close(store: _native.Store, timeout: float | None) -> None:
             settle(appends, _EXIT_TIMEOUT if _native.is_in_callback() else timeout)
     finally:
         if not store.close(timeout):
-            logger.warning("stopped waiting for the callbacks and requests of a log after %g s", timeout)
+            logger.warning(
+                "stopped waiting for the callbacks and requests of a log after %g s; "
+                "its consumers may not have saved their cursors, and may then receive records again",
+                timeout,
+            )
         _OPEN_STORES.pop(id(store), None)
         for append in appends:
             IN_FLIGHT.pop(append, None)

@@ -6,8 +6,9 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 
 import numpy.typing as npt
@@ -108,7 +109,8 @@ class Subscription(_Subscriber):
         return f"<Subscription {self.id}, {self.status['state']}>"
 
 
-class CollectionProgress(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class CollectionProgress:
     """A collection that lags, fails or has stopped."""
 
     collection: StreamName

@@ -347,7 +347,10 @@ impl ingest_server::Ingest for IngestService {
                 .max_stream_bytes(request.max_collection_bytes)
                 .max_log_bytes(request.max_log_bytes);
             let id = parse_optional_collection(&request.collection)?;
-            let purged_records = state.ingest.apply_retention(&retention, id)?;
+            let purged_records = match id {
+                Some(id) => state.ingest.collection(id).apply_retention(&retention)?,
+                None => state.ingest.apply_retention(&retention)?,
+            };
             info!(collection = id.map(field::display), purged_records, "a client purged by age or size");
             Ok(ApplyRetentionResponse { purged_records })
         })

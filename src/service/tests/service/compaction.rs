@@ -552,7 +552,7 @@ async fn only_the_service_purges_what_a_restored_system_database_needs() {
     testkit::wait_until("retention runs", || client.collection(other).log_offsets().unwrap().is_empty());
     let collection = client.collection(parse_id(&id));
     client.purge_log(collection.id()).unwrap();
-    client.apply_retention(&stratalog::Retention::new().max_log_bytes(1), None).unwrap();
+    client.apply_retention(&stratalog::Retention::new().max_log_bytes(1)).unwrap();
     collection.purge(seq_id(&client, collection.id(), 50)).unwrap_err();
     assert_eq!(collection.log_offsets().unwrap(), LogOffset(1)..LogOffset(51));
 

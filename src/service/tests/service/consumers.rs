@@ -272,7 +272,7 @@ fn run_round(location: &str, round: &str) {
     thread::scope(|scope| {
         // A client cannot configure the retention of the service, and the other backends check it too rarely.
         scope.spawn(|| {
-            while ingest.apply_retention(&Retention::new().max_log_bytes(1), None).is_ok() {
+            while ingest.apply_retention(&Retention::new().max_log_bytes(1)).is_ok() {
                 thread::sleep(Duration::from_millis(5));
             }
         });

@@ -79,7 +79,9 @@ async fn cancelled_write_does_not_follow_a_later_one() {
         (|log, id| log.delete_log(id), new, &["first", "new"]),
         (
             |log, id| {
-                log.apply_retention(&Retention::new().max_age(Duration::from_micros(1)), Some(id)).map(drop)
+                log.collection(id)
+                    .apply_retention(&Retention::new().max_age(Duration::from_micros(1)))
+                    .map(drop)
             },
             new,
             &["first", "new"],

@@ -175,7 +175,7 @@ async fn retried_retention_reports_every_purged_record() {
             service.ingest.submit_embedding(StreamId::from_u128(id), &OperationRecord::delete("a")).unwrap();
         }
         tokio::time::sleep(Duration::from_millis(3)).await;
-        assert_eq!(client.apply_retention(&retention, None).unwrap(), 2);
+        assert_eq!(client.apply_retention(&retention).unwrap(), 2);
     }
     client.close().unwrap();
     service.shutdown().await;

@@ -382,14 +382,14 @@ impl Ingest {
         self.backend()?.backlogs(name, min_records)
     }
 
-    /// Applies a retention policy once to one collection or all, and returns the number of records purged.
+    /// Applies a retention policy once to all collections, and returns the number of records purged.
     /// It never purges past a cursor.
     ///
     /// # Errors
     /// See [`Log::apply_retention`].
-    pub fn apply_retention(&self, retention: &Retention, collection: Option<StreamId>) -> Result<u64> {
+    pub fn apply_retention(&self, retention: &Retention) -> Result<u64> {
         retention.validate()?;
-        self.backend()?.apply_retention(retention, collection)
+        self.backend()?.apply_retention(retention, None)
     }
 
     /// Erases purged and deleted records from storage. See [`Log::compact`].

@@ -51,6 +51,7 @@ impl Pull {
     /// # Errors
     /// Returns the errors of a [stream's `next_batch`](crate::Pull::next_batch). A record that cannot be decoded is
     /// reported as [`Error::NotARecord`] after the records that precede it, and the next call continues past it.
+    /// To skip it for good, advance the cursor to the SeqId in the error.
     pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<LogRecord>> {
         if self.decoder.records.is_empty() {
             self.decoder.records = self.raw.next_batch(timeout)?.into();

@@ -253,12 +253,12 @@ fn compact_during_retention(nth: i64, progress: Progress) -> (u64, bool) {
     };
     let log = open(&options, &HookedStorage::around(Arc::new(storage), Arc::new(before), Arc::new(after)));
     // The first round opens the files for their sizes, under a lock that it must not hold while it is paused.
-    log.apply_retention(&Retention::new().max_log_bytes(u64::MAX), None).unwrap();
+    log.apply_retention(&Retention::new().max_log_bytes(u64::MAX)).unwrap();
 
     before_open.close();
     after_rename.close();
     opens_left.store(nth, Ordering::SeqCst);
-    let retention = spawn_with(&log, |log| log.apply_retention(&size_limit(), None));
+    let retention = spawn_with(&log, |log| log.apply_retention(&size_limit()));
     let has_decided = || retention.is_finished() || log.stream(KEPT).purge_point().is_some();
     wait_until("retention pauses or purges", || opens_left.load(Ordering::SeqCst) <= 0 || has_decided());
     let is_paused = !has_decided();

@@ -241,6 +241,6 @@ fn size_limit_ignores_records_that_were_appended_and_purged_after_a_fork() {
     }
     source.purge(log.committed()).unwrap();
     fork.append(batch(20, 1, 1_000)).unwrap();
-    assert_eq!(log.apply_retention(&Retention::new().max_log_bytes(5_000), None).unwrap(), 0);
+    assert_eq!(log.apply_retention(&Retention::new().max_log_bytes(5_000)).unwrap(), 0);
     assert_eq!(read_stream(&log, stream(2)).len(), 2);
 }

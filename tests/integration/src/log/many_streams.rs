@@ -172,7 +172,7 @@ fn incremental_rounds_keep_as_much_as_a_fresh_one() {
                     log.stream(id).set_attribute("step", step.to_string()).unwrap();
                 }
                 incremental.run_maintenance().unwrap();
-                fresh.apply_retention(&limit, None).unwrap();
+                fresh.apply_retention(&limit).unwrap();
                 fresh.run_maintenance().unwrap();
                 let remaining = |log| (0..streams).map(|n| log_offsets(log, stream(n))).collect::<Vec<_>>();
                 assert_eq!(remaining(&incremental), remaining(&fresh), "seed {seed}, step {step}");

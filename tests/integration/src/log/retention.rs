@@ -261,26 +261,26 @@ fn apply_retention_on_demand() {
     let log = open(&small_options(), &clock);
     fill_with_clock(&log, &clock, &[1, 2, 3], 100);
     log.stream(stream(2)).cursor("slow").advance(SeqId(29)).unwrap();
-    assert_eq!(log.apply_retention(&max_age_secs(50), Some(stream(1))).unwrap(), 83);
+    assert_eq!(log.stream(stream(1)).apply_retention(&max_age_secs(50)).unwrap(), 83);
     assert_eq!((read_stream(&log, stream(1)).len(), read_stream(&log, stream(3)).len()), (17, 100));
-    assert_eq!(log.apply_retention(&max_age_secs(50), Some(stream(1))).unwrap(), 0);
-    assert_eq!(log.apply_retention(&max_age_secs(50), None).unwrap(), 83 + 10);
+    assert_eq!(log.stream(stream(1)).apply_retention(&max_age_secs(50)).unwrap(), 0);
+    assert_eq!(log.apply_retention(&max_age_secs(50)).unwrap(), 83 + 10);
     let size_limit = Retention::new().max_stream_bytes(20_000);
-    assert_eq!(log.apply_retention(&size_limit, Some(stream(3))).unwrap(), 8);
+    assert_eq!(log.stream(stream(3)).apply_retention(&size_limit).unwrap(), 8);
     assert_eq!(log_offsets(&log, stream(3)), (92..=100).collect::<Vec<_>>());
     assert_eq!((read_stream(&log, stream(1)).len(), read_stream(&log, stream(2)).len()), (17, 90));
-    assert_eq!(log.apply_retention(&Retention::new(), None).unwrap(), 0);
-    assert_eq!(log.apply_retention(&max_age_secs(5), Some(stream(77))).unwrap(), 0);
+    assert_eq!(log.apply_retention(&Retention::new()).unwrap(), 0);
+    assert_eq!(log.stream(stream(77)).apply_retention(&max_age_secs(5)).unwrap(), 0);
 
-    let result = log.apply_retention(&Retention::new().max_log_bytes(1), Some(stream(1))).unwrap_err();
+    let result = log.stream(stream(1)).apply_retention(&Retention::new().max_log_bytes(1)).unwrap_err();
     assert!(result.to_string().contains("max_stream_bytes"), "{result}");
-    assert!(log.apply_retention(&Retention::new().max_log_bytes(0), None).is_err());
+    assert!(log.apply_retention(&Retention::new().max_log_bytes(0)).is_err());
     let result =
         small_options().retention_past_cursors(max_age_secs(0)).open_storage(Arc::new(MemoryStorage::new()));
     assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
     log.close().unwrap();
     let follower = open_follower(&small_options(), &clock);
-    assert!(matches!(follower.apply_retention(&max_age_secs(1), None), Err(Error::ReadOnly)));
+    assert!(matches!(follower.apply_retention(&max_age_secs(1)), Err(Error::ReadOnly)));
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn slow_disk_does_not_delay_next_round() {
 fn after_retention(limit: Retention, history: impl Fn(&Log)) -> [Log; 2] {
     let manual = open(&manual_options(), &MemoryStorage::new());
     history(&manual);
-    manual.apply_retention(&limit, None).unwrap();
+    manual.apply_retention(&limit).unwrap();
 
     let background = open(&manual_options().retention_up_to_cursors(limit), &MemoryStorage::new());
     history(&background);

@@ -159,7 +159,7 @@ fn one_off_retention_trusts_the_clock() {
     clock.reboot();
     let log = open(&manual_options(), &clock);
     log.stream(stream(1)).append(["young"]).unwrap();
-    assert_eq!(log.apply_retention(&max_age_hours(30 * 24), None).unwrap(), 100);
+    assert_eq!(log.apply_retention(&max_age_hours(30 * 24)).unwrap(), 100);
     assert_eq!(log_offsets(&log, stream(1)), [101]);
 }
 
@@ -285,6 +285,6 @@ fn size_limit_purges_in_order_of_appending() {
         clock.set(START + error);
         log.stream(stream(id)).append([[0; 10_000]]).unwrap();
     }
-    log.apply_retention(&Retention::new().max_log_bytes(25_000), None).unwrap();
+    log.apply_retention(&Retention::new().max_log_bytes(25_000)).unwrap();
     assert_eq!([1, 2].map(|id| log_offsets(&log, stream(id)).len()), [0, 2]);
 }

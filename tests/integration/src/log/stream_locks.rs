@@ -25,7 +25,7 @@ type Action = fn(&Log) -> stratalog::Result<()>;
 const PURGES: [(&str, Action); 4] = [
     ("purge", |log| log.stream(stream(1)).purge(SeqId(3)).map(drop)),
     ("purge_consumed", |log| log.stream(stream(1)).purge_consumed().map(drop)),
-    ("retention", |log| log.apply_retention(&Retention::new().max_log_bytes(1), None).map(drop)),
+    ("retention", |log| log.apply_retention(&Retention::new().max_log_bytes(1)).map(drop)),
     ("subscription", |log| {
         let options = SubscribeOptions::new().start(Start::cursor("fast")).purge(true);
         log.stream(stream(1)).subscribe(options, |_| Ok(()))?.wait_for(SeqId(4), None)

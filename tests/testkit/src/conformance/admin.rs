@@ -177,11 +177,11 @@ pub(super) fn retention_stops_at_cursors(ingest: &Client) -> TestResult {
     }
     ingest.advance_cursor(collection(1), "c", ingest.read(1)?[1].seq_id)?;
     let age = |millis| Retention::new().max_age(Duration::from_millis(millis));
-    assert_err!(ingest.apply_retention(&age(0), None), Error::Log(LogError::OutOfRange { .. }));
-    assert_eq!(ingest.apply_retention(&age(86_400_000).max_log_bytes(1 << 30), None)?, 0);
+    assert_err!(ingest.apply_retention(&age(0)), Error::Log(LogError::OutOfRange { .. }));
+    assert_eq!(ingest.apply_retention(&age(86_400_000).max_log_bytes(1 << 30))?, 0);
     std::thread::sleep(Duration::from_millis(20));
-    assert_eq!(ingest.apply_retention(&age(1), Some(collection(2)))?, 5);
-    assert_eq!(ingest.apply_retention(&age(1), None)?, 7);
+    assert_eq!(ingest.collection(collection(2)).apply_retention(&age(1))?, 5);
+    assert_eq!(ingest.apply_retention(&age(1))?, 7);
     assert_eq!(ingest.collection(collection(1)).log_offsets()?, LogOffset(3)..LogOffset(6));
     Ok(())
 }

@@ -87,7 +87,7 @@ pub(super) fn consumer_of_all_resumes_after_restart(backend: &mut dyn Backend) -
     append(&ingest, "a", 1)?;
     let ingest = Client::restart(backend)?.unwrap_or(ingest);
     append(&ingest, "b", 2)?;
-    assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1), None)?, 2);
+    assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1))?, 2);
 
     let received = Received::default();
     let _all = received.subscribe(&ingest, from_cursor("c"))?;
@@ -105,7 +105,7 @@ pub(super) fn log_wide_cursor_holds_back_every_purge(ingest: &Client) -> TestRes
         new.purge(first),
         Error::Log(LogError::BlockedByCursor { cursor, current: SeqId(0), .. }) if cursor == "slow"
     );
-    assert_eq!(ingest.apply_retention(&Retention::new().max_stream_bytes(1), None)?, 0);
+    assert_eq!(ingest.apply_retention(&Retention::new().max_stream_bytes(1))?, 0);
     let fast = Received::default().subscribe(ingest, from_cursor("fast").purge(true))?;
     fast.wait_for("new", last, ingest.timeout)?;
     new.purge_consumed()?;

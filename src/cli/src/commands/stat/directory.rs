@@ -239,7 +239,7 @@ impl Serialize for Segment<'_> {
         let object = json!({
             "file": stats.name, "first_seq_id": stats.first_seq_id.0, "end_seq_id": stats.end_seq_id.0,
             "file_bytes": stats.file_bytes, "used_bytes": stats.used_bytes, "live_bytes": stats.live_bytes,
-            "dead_bytes": stats.dead_bytes, "compacted": stats.compacted, "live_streams": stats.live_streams,
+            "dead_bytes": stats.dead_bytes, "compacted": stats.compacted, "live_collections": stats.live_streams,
             "pinned_by": pin, "index": self.index,
         });
         object.serialize(serializer)
