@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use stratalog::{LogOffset, SeqId};
-use stratalog::internal::{InspectItem, SegmentHeader};
 use stratalog::ingest::{Envelope, Metadata, MetadataValue, OperationRecord, SparseVector, write_line};
+use stratalog::internal::{InspectItem, SegmentHeader};
 use stratalog::storage::MemoryStorage;
+use stratalog::{LogOffset, SeqId};
 use stratalog_fuzz::{directory, files, history, inspect, options};
 
 /// Operations for `history::build`: three small batches, a checkpoint, a large batch, a crash and a batch.
@@ -63,7 +63,8 @@ fn main() -> std::io::Result<()> {
         record.encode_into(&mut payload).map_err(std::io::Error::other)?;
         write_seed("record_codec", name, &payload)?;
         let mut line = Vec::new();
-        let envelope = Envelope::new().collection("papers").seq_id(SeqId(7)).log_offset(LogOffset(3)).unix_micros(-5);
+        let envelope =
+            Envelope::new().collection("papers").seq_id(SeqId(7)).log_offset(LogOffset(3)).unix_micros(-5);
         write_line(&mut line, envelope, &record)?;
         write_seed("json_lines", name, &line)?;
     }

@@ -47,8 +47,8 @@ fn assert_usable(
     model: Option<&Model>,
     repair: &dyn std::fmt::Debug,
 ) {
-    let report =
-        check::verify_storage(storage, &mut |_| {}).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
+    let report = check::verify_storage(storage, &mut |_| {})
+        .unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
     assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
     let log = open(options, storage).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
     check_reads(&log, storage, model);
