@@ -189,6 +189,7 @@ struct Progress {
     /// The saves that are queued or running, by number.
     unfinished: BTreeSet<u64>,
     next_number: u64,
+    last_started: Instant,
     /// When a save last succeeded, or started while no other was unfinished.
     silent_since: Instant,
 }
@@ -198,6 +199,7 @@ impl LastSaves {
         let progress = Mutex::new(Progress {
             unfinished: BTreeSet::new(),
             next_number: 0,
+            last_started: Instant::now(),
             silent_since: Instant::now(),
         });
         Ok(Arc::new(LastSaves { pool: Pool::new(MAX_SAVE_THREADS)?, progress, ended: Condvar::new() }))
@@ -210,6 +212,7 @@ impl LastSaves {
         if progress.unfinished.is_empty() {
             progress.silent_since = started;
         }
+        progress.last_started = started;
         let number = progress.next_number;
         progress.next_number += 1;
         progress.unfinished.insert(number);
@@ -243,9 +246,8 @@ impl LastSaves {
     /// Without a success, that takes one grace period in the queue and one for the request. The wait ends after a third,
     /// because a save may need the caller in order to log its failure, as when a logging handler closes the log.
     fn wait_for_all(&self) {
-        let started = Instant::now();
         self.wait(|progress| {
-            let deadline = started.max(progress.silent_since) + 3 * Interrupt::SAVE_GRACE;
+            let deadline = progress.last_started.max(progress.silent_since) + 3 * Interrupt::SAVE_GRACE;
             (!progress.unfinished.is_empty()).then_some(deadline)
         });
     }
