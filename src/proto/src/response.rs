@@ -3,51 +3,78 @@
 //! The output is what prost produces for the generated types, but no record is copied into such a type first.
 //! The field numbers are those of `chroma.proto`, `logservice.proto` and `ingest.proto`.
 
+use bytes::Bytes;
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 use stratalog::ingest::{Encoding, LogRecord, RecordView, ValueView};
+use stratalog::{LogOffset, Record, SeqId};
 
 use crate::chroma::ScalarEncoding;
 use crate::record::{DOCUMENT_KEY, URI_KEY};
 
-/// A response that consists of records. Its encoding is the concatenation of theirs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResponseFormat {
-    /// A `chroma.PullLogsResponse`.
-    PullLogs,
-    /// A `stratalog.v1.ReadResponse` whose records have the field `record`.
-    ReadStored,
-    /// A `stratalog.v1.ReadResponse` whose records have the field `operation`.
-    ReadOperations,
+/// One record of a response. The encoding of a response is the concatenation of those of its records.
+#[derive(Debug, Clone)]
+pub enum ResponseRecord {
+    /// A record of a `chroma.PullLogsResponse`.
+    PullLogs(LogRecord),
+    /// A record of a `stratalog.v1.ReadResponse` with the field `record`, which the client decodes.
+    ReadStored(Record),
+    /// A record of a `stratalog.v1.ReadResponse` with the field `operation`.
+    ReadOperation(LogRecord),
 }
 
-impl ResponseFormat {
-    /// Returns the number of bytes that [`encode`](Self::encode) appends for `entry`.
+impl ResponseRecord {
+    /// Returns the record's SeqId.
     #[must_use]
-    pub fn encoded_len(self, entry: &LogRecord) -> usize {
-        Writer::measure(|out| self.write(entry, out))
+    pub fn seq_id(&self) -> SeqId {
+        match self {
+            Self::PullLogs(entry) | Self::ReadOperation(entry) => entry.seq_id,
+            Self::ReadStored(record) => record.seq_id,
+        }
     }
 
-    /// Appends `entry` to an encoded response.
-    pub fn encode(self, entry: &LogRecord, response: &mut Vec<u8>) {
-        self.write(entry, &mut Writer::Append(response));
+    /// Returns the record as it is stored.
+    #[must_use]
+    pub fn payload(&self) -> &Bytes {
+        match self {
+            Self::PullLogs(entry) | Self::ReadOperation(entry) => entry.record.payload(),
+            Self::ReadStored(record) => &record.payload,
+        }
     }
 
-    fn write(self, entry: &LogRecord, out: &mut Writer<'_>) {
-        out.delimited(1, |out| {
-            if self == ResponseFormat::PullLogs {
+    /// Returns the number of bytes that [`encode`](Self::encode) appends.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        Writer::measure(|out| self.write(out))
+    }
+
+    /// Appends the record to an encoded response.
+    pub fn encode(&self, response: &mut Vec<u8>) {
+        self.write(&mut Writer::Append(response));
+    }
+
+    fn write(&self, out: &mut Writer<'_>) {
+        out.delimited(1, |out| match self {
+            Self::PullLogs(entry) => {
                 out.nonzero(1, entry.log_offset.0);
-                return out.delimited(2, |out| write_operation(&entry.record, out));
+                out.delimited(2, |out| write_operation(&entry.record, out));
             }
-            out.nonzero(1, entry.seq_id.0);
-            out.nonzero(2, entry.log_offset.0);
-            out.nonzero(3, entry.unix_micros as u64);
-            if self == ResponseFormat::ReadStored {
-                out.bytes(4, entry.record.payload());
-            } else {
+            Self::ReadStored(record) => {
+                write_position(record.seq_id, record.log_offset, record.unix_micros, out);
+                out.nonempty(4, &record.payload);
+            }
+            Self::ReadOperation(entry) => {
+                write_position(entry.seq_id, entry.log_offset, entry.unix_micros, out);
                 out.delimited(5, |out| write_operation(&entry.record, out));
             }
         });
     }
+}
+
+/// Writes the first fields of a `stratalog.v1.Record`.
+fn write_position(seq_id: SeqId, log_offset: LogOffset, unix_micros: i64, out: &mut Writer<'_>) {
+    out.nonzero(1, seq_id.0);
+    out.nonzero(2, log_offset.0);
+    out.nonzero(3, unix_micros as u64);
 }
 
 /// Writes a `chroma.OperationRecord`.

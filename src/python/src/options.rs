@@ -191,7 +191,9 @@ where
         .set("dead_letter", plain, |options, function| {
             let hook = dead_letter(function);
             options.dead_letter(move |record: &Record, message: &str| {
-                let decoded = ingest::LogRecord::decode(record.clone()).map_err(PermanentError::new)?;
+                // The hook cannot receive such a record. The message says which it is, and how to skip it.
+                let decoded =
+                    ingest::LogRecord::decode(record.clone()).map_err(|_| PermanentError::new(message))?;
                 hook(record.stream, LogRecord(decoded), message.to_owned())
             })
         })?

@@ -4,6 +4,7 @@ import math
 import subprocess
 import sys
 import tracemalloc
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,8 @@ import stratalog
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from stratalog import Ingest, SparseVector, errors
+
+from .conftest import service
 
 floats32 = st.floats(width=32, allow_nan=False)
 values = st.one_of(
@@ -110,12 +113,15 @@ def test_invalid_record_is_rejected(record: Any, message: str) -> None:
         assert ingest.committed == 0
 
 
-def test_records_around_undecodable_payload_are_readable(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_records_around_undecodable_payload_are_readable(tmp_path: Path, is_remote: bool) -> None:
     with Ingest.open(tmp_path) as ingest:
         ingest.collection("notes").append([{"id": "a"}, {"id": "b"}])
     with stratalog.Log.open(tmp_path) as log:
         log.stream("notes").append(b"not a record")
-    with Ingest.open(tmp_path) as ingest:
+    with ExitStack() as stack:
+        ingest = stratalog.connect(stack.enter_context(service(tmp_path))) if is_remote else Ingest(tmp_path)
+        stack.enter_context(ingest)
         ingest.collection("notes").append([{"id": "c"}])
         seen: list[str] = []
         with pytest.raises(errors.DecodeError) as excinfo:

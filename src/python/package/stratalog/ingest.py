@@ -285,6 +285,7 @@ class Collection(BaseStream):
 
         Raises:
             DeletedError: ``start`` is a cursor, and the collection was deleted.
+            DecodeError: The next record is not an operation record. If you continue to iterate, it is skipped.
         """
         return Follower(
             partial(self._store.pull_async, self.name, start, end, max_batch_records, advance_cursor)
@@ -325,7 +326,7 @@ class Collection(BaseStream):
             end: The last SeqId to deliver.
             dead_letter: If set, ``PermanentError`` or reaching ``max_attempts`` splits the batch until a single
                 record fails. This function receives that record and the error message, and delivery continues
-                after it.
+                after it. A record that cannot be decoded still stops the subscription.
             id: The subscription's ID, which must be unique among the active ones. Defaults to a random ID.
             inline: Whether ``consume`` runs before ``append`` returns, unless a batch is being retried.
             max_batch_records: The maximum number of records in a batch.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use prost::Message as _;
-use stratalog::ingest::{self, LogRecord};
+use stratalog::ingest;
 use stratalog::internal::{MAX_LIST_LEN, PageLimits, PageRequest, ReadFrom};
 use stratalog::{LogOffset, SeqId};
-use stratalog_proto::response::ResponseFormat;
+use stratalog_proto::response::ResponseRecord;
 
 use super::{
     Hooks, ResponseStream, parse_collection, shutting_down, spawn_stream, to_failure, touch_collection,
@@ -118,17 +118,22 @@ fn read_page(
         Start::FromLogOffset(offset) => ReadFrom::Offset(LogOffset(offset.max(1))),
         Start::AfterSeqId(seq_id) => ReadFrom::After(SeqId(seq_id)),
     };
-    let records = state.ingest.collection(id).read_page(from, size.records, size.bytes)?;
+    let records: Vec<_> = if request.operations {
+        let entries = state.ingest.collection(id).read_page(from, size.records, size.bytes)?;
+        entries.into_iter().map(ResponseRecord::ReadOperation).collect()
+    } else {
+        let stored = state.ingest.admin().read(id, from, size.records, size.bytes)?;
+        stored.into_iter().map(ResponseRecord::ReadStored).collect()
+    };
     let actual = PageSize::of(&records);
     if actual.cost(&state.budget) > memory.bytes() {
         return Ok(Err(actual));
     }
-    records.last().map_or(Ok(()), |last| state.ingest.admin().sync_through(last.seq_id))?;
-    let next = records.last().map_or(start, |last| Start::AfterSeqId(last.seq_id.0));
-    let format = if request.operations { ResponseFormat::ReadOperations } else { ResponseFormat::ReadStored };
+    records.last().map_or(Ok(()), |last| state.ingest.admin().sync_through(last.seq_id()))?;
+    let next = records.last().map_or(start, |last| Start::AfterSeqId(last.seq_id().0));
     let last_deleted_log_offset = state.ingest.admin().last_deleted(id).0;
     let other_fields = ReadResponse { records: Vec::new(), last_deleted_log_offset }.encode_to_vec();
-    Ok(Ok((Page::new(records, format, &other_fields, memory, &state.budget)?, next)))
+    Ok(Ok((Page::new(records, &other_fields, memory, &state.budget)?, next)))
 }
 
 /// Like [`read_page`], for as many of `requests` as fit within `total` and, with their statuses, within `size`.
@@ -151,10 +156,10 @@ fn read_pages(
     for page in state.durably(|| Ok(admin.read_many(requests, total.within(room))?))? {
         let encoded = page.and_then(|page| {
             let info = page.collection;
-            let decoded = admin.decode(info.id, page.records)?;
-            check_sendable(state, &decoded)?;
-            let record_count = decoded.len() as u32;
-            records.extend(decoded);
+            let stored: Vec<_> = page.records.into_iter().map(ResponseRecord::ReadStored).collect();
+            check_sendable(state, &stored)?;
+            let record_count = stored.len() as u32;
+            records.extend(stored);
             let collection = v1::Collection { name: info.name, ..v1::Collection::new(info.id, &info.status) };
             Ok(v1::Page {
                 failure: None,
@@ -173,15 +178,15 @@ fn read_pages(
         return Ok(Err(actual));
     }
     let other_fields = ReadManyResponse { records: Vec::new(), pages }.encode_to_vec();
-    Ok(Ok(Page::new(records, ResponseFormat::ReadStored, &other_fields, memory, &state.budget)?))
+    Ok(Ok(Page::new(records, &other_fields, memory, &state.budget)?))
 }
 
-fn size_with_statuses(records: &[LogRecord], statuses: usize) -> PageSize {
+fn size_with_statuses(records: &[ResponseRecord], statuses: usize) -> PageSize {
     PageSize { records: records.len() + statuses * RECORDS_PER_STATUS, ..PageSize::of(records) }
 }
 
 /// Fails if no reservation can hold `records`, which must not fail the pages of other collections.
-fn check_sendable(state: &State, records: &[LogRecord]) -> ingest::Result<()> {
+fn check_sendable(state: &State, records: &[ResponseRecord]) -> ingest::Result<()> {
     if size_with_statuses(records, 1).cost(&state.budget) <= state.budget.max_reservation(Queue::Reads) {
         return Ok(());
     }

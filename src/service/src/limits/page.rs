@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
-use stratalog::ingest::LogRecord;
-use stratalog_proto::response::ResponseFormat;
+use stratalog_proto::response::ResponseRecord;
 use tonic::Status;
 
 use super::{Budget, Queue, Reservation};
@@ -29,8 +28,8 @@ pub(crate) struct PageSize {
 }
 
 impl PageSize {
-    pub(crate) fn of(records: &[LogRecord]) -> Self {
-        let bytes = records.iter().map(|entry| entry.record.payload().len() as u64).sum();
+    pub(crate) fn of(records: &[ResponseRecord]) -> Self {
+        let bytes = records.iter().map(|record| record.payload().len() as u64).sum();
         PageSize { records: records.len(), bytes }
     }
 
@@ -62,8 +61,7 @@ fn buffer_bytes(budget: &Budget) -> u64 {
 
 /// Consecutive records, which are encoded as one gRPC message while the client reads it.
 pub(crate) struct Page {
-    records: vec::IntoIter<LogRecord>,
-    format: ResponseFormat,
+    records: vec::IntoIter<ResponseRecord>,
     /// The message's header and its fields other than the records, until they have been sent.
     header: Vec<u8>,
     /// The encoded size of `records`.
@@ -75,17 +73,16 @@ impl Page {
     /// Creates a page, and releases the part of `memory` that it does not need. `other_fields` is the encoded rest
     /// of the message.
     pub(crate) fn new(
-        records: Vec<LogRecord>,
-        format: ResponseFormat,
+        records: Vec<ResponseRecord>,
         other_fields: &[u8],
         mut memory: Reservation,
         budget: &Budget,
     ) -> Result<Self, Status> {
-        let remaining: usize = records.iter().map(|entry| format.encoded_len(entry)).sum();
+        let remaining: usize = records.iter().map(ResponseRecord::encoded_len).sum();
         let unused_buffer = buffer_bytes(budget).saturating_sub(remaining as u64);
         memory.shrink_to(PageSize::of(&records).cost(budget) - unused_buffer + other_fields.len() as u64);
         let header = [&messages::header(other_fields.len() + remaining)?, other_fields].concat();
-        Ok(Page { records: records.into_iter(), format, header, remaining, memory: Arc::new(memory) })
+        Ok(Page { records: records.into_iter(), header, remaining, memory: Arc::new(memory) })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -102,9 +99,9 @@ impl Iterator for Page {
         // The record that crosses the limit usually fits in the extra capacity.
         bytes.reserve_exact(self.remaining.min(CHUNK_BYTES + CHUNK_BYTES / 8));
         while bytes.len() < CHUNK_BYTES
-            && let Some(entry) = self.records.next()
+            && let Some(record) = self.records.next()
         {
-            self.format.encode(&entry, &mut bytes);
+            record.encode(&mut bytes);
         }
         self.remaining -= bytes.len() - start;
         (!bytes.is_empty()).then(|| Bytes::from_owner(Chunk { bytes, _memory: Arc::clone(&self.memory) }))

@@ -4,8 +4,8 @@ use prost::Message;
 use stratalog::ingest::{
     Embedding, Encoding, LogRecord, Metadata, MetadataValue, Operation, OperationRecord, SparseVector,
 };
-use stratalog::{LogOffset, StreamId};
-use stratalog_proto::response::ResponseFormat;
+use stratalog::{LogOffset, Record, StreamId};
+use stratalog_proto::response::ResponseRecord;
 use stratalog_service::chroma::update_metadata_value::Value;
 use stratalog_service::{chroma, v1};
 
@@ -99,14 +99,14 @@ fn to_value(value: MetadataValue) -> Option<Value> {
 
 #[track_caller]
 fn assert_encodes<T: Message + Default + PartialEq + std::fmt::Debug>(
-    format: ResponseFormat,
+    record: &ResponseRecord,
     entry: &LogRecord,
     expected: &T,
 ) {
     let mut bytes = Vec::new();
-    format.encode(entry, &mut bytes);
+    record.encode(&mut bytes);
     assert_eq!(&T::decode(&*bytes).unwrap(), expected);
-    assert_eq!([bytes.len(), format.encoded_len(entry)], [expected.encoded_len(); 2], "{expected:?}");
+    assert_eq!([bytes.len(), record.encoded_len()], [expected.encoded_len(); 2], "{expected:?}");
     // Prost writes the entries of a map in a random order.
     if to_message(entry.to_record()).metadata.is_none_or(|entries| entries.metadata.len() < 2) {
         assert_eq!(bytes, expected.encode_to_vec());
@@ -126,7 +126,7 @@ async fn direct_encoding_equals_prost() {
         let message = Some(to_message(record));
         let record = chroma::LogRecord { log_offset: log_offset as i64, record: message.clone() };
         assert_encodes(
-            ResponseFormat::PullLogs,
+            &ResponseRecord::PullLogs(entry.clone()),
             entry,
             &chroma::PullLogsResponse { records: vec![record.clone()] },
         );
@@ -135,15 +135,17 @@ async fn direct_encoding_equals_prost() {
         let seq_id = entry.seq_id.0;
         let unix_micros = entry.unix_micros;
         let position = v1::Record { seq_id, log_offset, unix_micros, ..Default::default() };
+        let raw =
+            Record::new(entry.seq_id, id, entry.log_offset, unix_micros, entry.record.payload().clone());
         let stored = v1::Record { record: entry.record.payload().clone(), ..position.clone() };
         assert_encodes(
-            ResponseFormat::ReadStored,
+            &ResponseRecord::ReadStored(raw),
             entry,
             &v1::ReadResponse { records: vec![stored], ..Default::default() },
         );
         let operation = v1::Record { operation: message, ..position };
         assert_encodes(
-            ResponseFormat::ReadOperations,
+            &ResponseRecord::ReadOperation(entry.clone()),
             entry,
             &v1::ReadResponse { records: vec![operation], ..Default::default() },
         );

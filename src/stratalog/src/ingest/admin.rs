@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
-use super::{CollectionInfo, Error, Ingest, LogRecord, OperationRecord, PendingAppend, Result};
+use super::{CollectionInfo, Ingest, OperationRecord, PendingAppend, Result};
 use crate::backend::{
-    Attributes, CollectionStart, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Peek, Save, Saved,
-    answer_all,
+    Attributes, CollectionStart, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Peek, ReadFrom,
+    Save, Saved, answer_all,
 };
 use crate::log::CommitObserver;
 use crate::log::metadata::cursors::check_cursor_name;
-use crate::record::decode_prefix;
 use crate::{Backlog, Cursor, Error as LogError, LogOffset, ProducerId, Record, SeqId, StreamId, StreamName};
 
 /// The maximum number of collections in one call to `Backend::continue_all`. A local log must fit their
@@ -146,9 +145,15 @@ impl IngestAdmin<'_> {
         self.0.backend()?.read_many(requests, total)
     }
 
-    /// Decodes the records of a collection up to the first invalid one, and fails if that is the first of all.
-    pub fn decode(&self, collection: StreamId, records: Vec<Record>) -> Result<Vec<LogRecord>> {
-        decode_prefix(&collection.into(), records.into_iter()).map_err(Error::NotARecord)
+    /// See [`Backend::read`](crate::backend::Backend::read).
+    pub fn read(
+        &self,
+        collection: StreamId,
+        from: ReadFrom,
+        max_records: usize,
+        max_bytes: u64,
+    ) -> Result<Vec<Record>> {
+        self.0.backend()?.read(collection, from, max_records, max_bytes)
     }
 
     /// Like [`Backend::save_many`](crate::backend::Backend::save_many), but handles all saves.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use stratalog::ingest::{CollectionStatus, Error, LogRecord};
 use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
-use stratalog_proto::response::ResponseFormat;
+use stratalog_proto::response::ResponseRecord;
 use tokio::time;
 use tonic::{Code, Status};
 
@@ -73,9 +73,7 @@ pub(super) async fn pull(cluster: &Cluster, request: PullLogsRequest) -> RpcResu
         let memory = budget.reserve(Queue::Reads, size.cost(budget)).await?;
         let request = Arc::clone(&request);
         let attempt = state.blocking(move |state| match read(state, id, &request, size)? {
-            Pulled::Records(records) => {
-                Ok(Some(Page::new(records, ResponseFormat::PullLogs, &[], memory, &state.budget)?))
-            }
+            Pulled::Records(records) => Ok(Some(Page::new(records, &[], memory, &state.budget)?)),
             Pulled::TooLarge(status) if size == largest => Err(status.into()),
             Pulled::TooLarge(_) => Ok(None),
         });
@@ -111,7 +109,7 @@ async fn explain_missing(
 }
 
 enum Pulled {
-    Records(Vec<LogRecord>),
+    Records(Vec<ResponseRecord>),
     /// The range exceeds the size of the page or of a message.
     TooLarge(Status),
 }
@@ -138,8 +136,9 @@ fn read(state: &State, id: StreamId, request: &PullLogsRequest, size: PageSize) 
     let mut records =
         state.ingest.collection(id).read_page(LogOffset(start), available.min(size.records), size.bytes)?;
     let limit = state.config.limits.max_message_bytes;
+    let bytes: u64 = records.iter().map(|entry| entry.record.payload().len() as u64).sum();
     // The first record is read whatever its size.
-    let capacity = if PageSize::of(&records).bytes > size.bytes { 0 } else { count_within(&records, limit) };
+    let capacity = if bytes > size.bytes { 0 } else { count_within(&records, limit) };
     // Clients concatenate ranges without checking for gaps, so omitting a stored record must be an error.
     if capacity < available {
         if capacity == records.len() {
@@ -157,7 +156,7 @@ fn read(state: &State, id: StreamId, request: &PullLogsRequest, size: PageSize) 
         records.truncate(records.iter().take_while(is_included).count());
     }
     records.last().map_or(Ok(()), |last| state.ingest.admin().sync_through(last.seq_id))?;
-    Ok(Pulled::Records(records))
+    Ok(Pulled::Records(records.into_iter().map(ResponseRecord::PullLogs).collect()))
 }
 
 /// Returns the number of leading records that fit in a message of `limit` bytes.
