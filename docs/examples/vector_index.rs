@@ -38,7 +38,7 @@ fn main() -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let directory = std::env::args_os().nth(1).map_or(temporary.path().into(), PathBuf::from);
     let ingest = Ingest::open(directory.join("log"))?;
-    let files = Arc::new(DiskStorage::create(&directory.join("index"))?);
+    let files = Arc::new(DiskStorage::create(directory.join("index"))?);
     let index = VectorIndex::open(&ingest, "packages", files, 384, 300)?;
 
     // The producer resumes too: the collection's end tells it how many records it has already appended.

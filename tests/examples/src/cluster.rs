@@ -223,7 +223,7 @@ async fn run_node(directory: &Path, id: u64) {
         process::exit(0)
     });
     let home = directory.join(id.to_string());
-    let disk = Arc::new(DiskStorage::create(&home.join("log")).unwrap());
+    let disk = Arc::new(DiskStorage::create(home.join("log")).unwrap());
     let log = testkit::open(&testkit::small_options(), &WrappedStorage::new(disk, freeze));
     let store = LogStore::open(log.stream("raft")).unwrap();
     let machine = StateMachine::new(&home);

@@ -141,7 +141,7 @@ pub(crate) fn child(name: &str, argument: &serde_json::Value) -> Command {
 /// Runs the workload on real files in child processes, and kills them. `name` is that of the calling test.
 pub(crate) fn kills(name: &str, workload: Workload) {
     let disks = |path: &Path| {
-        ["log", "files"].map(|name| Arc::new(DiskStorage::create(&path.join(name)).unwrap()) as _)
+        ["log", "files"].map(|name| Arc::new(DiskStorage::create(path.join(name)).unwrap()) as _)
     };
     if let Ok(argument) = env::var("CHILD") {
         let (path, seed, mode, floor): (String, _, _, _) = serde_json::from_str(&argument).unwrap();
