@@ -19,6 +19,7 @@ use stratalog::{
     ProducerId, PurgePoint, Record, Resource, Retention, SeqId, StreamId, StreamName,
 };
 use stratalog_proto::MAX_LISTED_COLLECTIONS;
+use stratalog_proto::v1::purge_request::Bound;
 use stratalog_proto::v1::{self, locate_request::At, read_request::Start, submit_request};
 use stratalog_runtime::{InFlightLimit, Receipt};
 use tokio::sync::{mpsc, oneshot};
@@ -386,12 +387,8 @@ impl Backend for RemoteBackend {
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
-        // On the wire, 0 means "up to the slowest cursor", so an explicit 0 must not be sent.
-        if upto == Some(SeqId(0)) {
-            return Ok(self.collection(id)?.purged);
-        }
-        let request =
-            v1::PurgeRequest { collection: id.to_string(), upto_seq_id: upto.map_or(0, |upto| upto.0) };
+        let bound = upto.map_or(Bound::Consumed(true), |upto| Bound::UptoSeqId(upto.0));
+        let request = v1::PurgeRequest { collection: id.to_string(), bound: Some(bound) };
         Ok(call!(self.rpc, Idempotent, purge(request))?.purged.map(Into::into))
     }
 

@@ -29,6 +29,7 @@ use crate::limits::{CallResources, MAX_POSITION};
 use crate::messages::{Messages, send_page, send_pages};
 use crate::state::State;
 use crate::v1::locate_request::At;
+use crate::v1::purge_request::Bound;
 use crate::v1::*;
 
 /// The highest offset that a client may skip to. It is far below the backends' own limit, so that a
@@ -328,9 +329,14 @@ impl ingest_server::Ingest for IngestService {
         let hooks = Arc::clone(&self.hooks);
         self.handle(request, move |state, request| {
             let id = touch_collection(&*hooks, &request.collection)?;
-            let point = match request.upto_seq_id {
-                0 => state.ingest.purge_log(id)?,
-                upto => Some(state.ingest.collection(id).purge(SeqId(upto))?),
+            let point = match request.bound {
+                Some(Bound::UptoSeqId(upto)) => Some(state.ingest.collection(id).purge(SeqId(upto))?),
+                Some(Bound::Consumed(true)) => state.ingest.purge_log(id)?,
+                Some(Bound::Consumed(false)) | None => {
+                    return Err(invalid_argument(
+                        "the purge has no bound; set upto_seq_id, or set consumed to true",
+                    ));
+                }
             };
             Ok(PurgeResponse { purged: point.map(Into::into) })
         })

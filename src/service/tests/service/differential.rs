@@ -537,7 +537,13 @@ impl<'a> Call<'a> {
                 let request = ListBacklogsRequest { cursor: self.cursor(), min_records: count };
                 reply!(self.ingest.list_backlogs(request))
             }
-            "Purge" => reply!(self.ingest.purge(PurgeRequest { collection, upto_seq_id: self.seq_id() })),
+            "Purge" => {
+                let bound = match count {
+                    0 => purge_request::Bound::Consumed(true),
+                    _ => purge_request::Bound::UptoSeqId(self.seq_id()),
+                };
+                reply!(self.ingest.purge(PurgeRequest { collection, bound: Some(bound) }))
+            }
             "ApplyRetention" => {
                 // Either every record is too old or none is.
                 let max_age_micros = Some(if count < 2 { 1 } else { 1 << 40 });

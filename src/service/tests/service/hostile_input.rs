@@ -10,6 +10,7 @@ use prost_types::FileDescriptorSet;
 use stratalog::{ErrorKind, LogOffset, StreamId};
 use stratalog_proto::DESCRIPTORS;
 use stratalog_service::v1::locate_request::At;
+use stratalog_service::v1::purge_request::Bound;
 use stratalog_service::v1::read_request::Start;
 use stratalog_service::v1::submit_request::Condition;
 use stratalog_service::{chroma, v1};
@@ -176,6 +177,28 @@ async fn continue_cannot_exhaust_seq_ids() {
     service.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_without_a_position_removes_nothing() {
+    let service = TestServer::start().await;
+    let mut client = service.ingest_client().await;
+    let id = new_id();
+    let submit =
+        v1::SubmitRequest { collection: id.clone(), operations: vec![record(1)], ..Default::default() };
+    client.submit(submit).await.unwrap();
+    let collection = service.ingest.collection(&id);
+    collection.cursor("c").advance(collection.stats().unwrap().last_seq_id).unwrap();
+
+    let request = |bound| v1::PurgeRequest { collection: id.clone(), bound };
+    for bound in [None, Some(Bound::Consumed(false))] {
+        assert_rejected(client.purge(request(bound)).await, Code::InvalidArgument, "upto_seq_id");
+    }
+    client.purge(request(Some(Bound::UptoSeqId(0)))).await.unwrap();
+    assert_eq!(collection.log_offsets().unwrap(), LogOffset(1)..LogOffset(2));
+    client.purge(request(Some(Bound::Consumed(true)))).await.unwrap();
+    assert!(collection.log_offsets().unwrap().is_empty());
+    service.shutdown().await;
+}
+
 /// Asserts that a request succeeded or was rejected, rather than causing a panic or a backend failure.
 #[track_caller]
 fn assert_handled<T: Debug>(result: Result<T, Status>) {
@@ -220,7 +243,8 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
         }
         let backlogs = v1::ListBacklogsRequest { cursor: "c".into(), min_records: n };
         assert_handled(client.list_backlogs(backlogs).await);
-        assert_handled(client.purge(v1::PurgeRequest { collection: id.clone(), upto_seq_id: n }).await);
+        let purge = v1::PurgeRequest { collection: id.clone(), bound: Some(Bound::UptoSeqId(n)) };
+        assert_handled(client.purge(purge).await);
         let fork = v1::ForkRequest { source: id.clone(), target: new_id(), from_log_offset: n };
         assert_rejected(client.fork(fork).await, Code::InvalidArgument, "from");
     }
