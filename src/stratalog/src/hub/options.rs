@@ -130,7 +130,7 @@ impl SubscribeOptions {
     /// Sets the inclusive end. By default the range is unbounded.
     ///
     /// The subscription ends once the log has reached this SeqId, in any stream, and every record in the
-    /// range has been consumed.
+    /// range has been consumed. As in Chroma's `Consumer`, subscribing fails unless the end is after the start.
     #[must_use]
     pub fn end(mut self, end: impl Into<Option<SeqId>>) -> Self {
         self.end = end.into();
@@ -423,7 +423,8 @@ impl PullOptions {
         self
     }
 
-    /// Sets the inclusive end. See [`SubscribeOptions::end`].
+    /// Sets the inclusive end, as [`SubscribeOptions::end`] does. If it is not after the start, the consumer is
+    /// finished at once.
     #[must_use]
     pub fn end(mut self, end: impl Into<Option<SeqId>>) -> Self {
         self.end = end.into();

@@ -57,15 +57,16 @@ impl Pull {
         let has_cursor = matches!(options.start, Start::Cursor(_));
         state.check_open()?;
         let incarnation = has_cursor.then(|| Incarnation::current(state.feed.as_ref(), stream));
+        // The end is not validated, because only a subscription rejects an empty range.
         let (start, lease) = state
-            .prepare_start(stream, &options.start, end, allow_unsynced)
+            .prepare_start(stream, &options.start, None, allow_unsynced)
             .map_err(|error| error.named(name))?;
         let mut pull = Pull {
             stream: name.clone(),
             end,
             limits: options.limits,
             position: start,
-            finished: false,
+            finished: end.is_some_and(|end| end <= start),
             is_caught_up: false,
             wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),

@@ -240,9 +240,6 @@ fn invalid_range_creates_no_cursor() {
     for end in [0, 2, 3] {
         let result = log.stream(stream(1)).subscribe(at_new_cursor().id("one").end(SeqId(end)), noop);
         assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
-        let options = PullOptions::new().start(Start::cursor("new")).end(SeqId(end));
-        let result = log.stream(stream(1)).pull(options);
-        assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
         assert_no_cursor(&log);
         assert!(statuses(&log).is_empty(), "the subscription was not removed");
     }

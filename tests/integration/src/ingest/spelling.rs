@@ -111,6 +111,24 @@ fn streams_and_collections_take_the_same_calls() -> Result<()> {
 }
 
 #[test]
+fn pull_of_an_empty_range_is_finished() -> Result<()> {
+    let notes = Ingest::ephemeral()?.collection("notes");
+    notes.append(["a", "b", "c"].map(OperationRecord::add))?;
+    notes.cursor("indexer").advance(SeqId(2))?;
+    for start in [Start::After(SeqId(2)), Start::cursor("indexer")] {
+        for end in [0, 1, 2] {
+            let options = PullOptions::new().start(start.clone()).end(SeqId(end));
+            let mut pull = notes.pull(options.clone())?;
+            assert!(pull.next_batch(None)?.is_empty());
+            assert_eq!((pull.seq_id(), pull.is_finished()), (SeqId(2), true));
+            assert!(pollster::block_on(notes.pull(options)?.into_stream().next()).is_none());
+        }
+    }
+    notes.pull(PullOptions::new().start(SeqId(9)).end(SeqId(3))).unwrap_err();
+    Ok(())
+}
+
+#[test]
 fn pull_decodes_and_reports_an_invalid_record_in_its_place() -> Result<()> {
     let ingest = Ingest::ephemeral()?;
     let notes = ingest.collection("notes");

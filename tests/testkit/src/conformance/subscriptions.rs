@@ -112,7 +112,6 @@ pub(super) fn empty_range_is_rejected(ingest: &Client) -> TestResult {
             Error::Log(LogError::OutOfRange { .. })
         );
     }
-    // The default start is the newest SeqId, so this range is empty too.
     assert_err!(
         ingest.subscriber(1, SubscribeOptions::new().start(Start::Now).end(at[5])),
         Error::Log(LogError::OutOfRange { .. })
