@@ -13,6 +13,7 @@ use pyo3::PyResult;
 use stratalog::ingest::{self, CollectionCursor, Error};
 use stratalog::internal::{Incident, Interrupt, MAX_TURN};
 use stratalog::{Error as LogError, SeqId, StreamId, StreamName};
+use tokio::sync::oneshot;
 
 use crate::callback;
 use crate::pool::Pool;
@@ -149,6 +150,24 @@ impl Followers {
             Some(saves) => saves.wait_for(saves.start(Arc::clone(follower), lease)),
             None => _ = follower.save_last(|| false),
         }
+    }
+
+    /// Like [`stop`](Self::stop), but returns only once the save has succeeded or been given up. A local log is saved on
+    /// `pool`.
+    pub(crate) async fn stop_async(&self, follower: Arc<Follower>, lease: impl Send + 'static, pool: &Pool) {
+        if !follower.begin_stop() {
+            return;
+        }
+        // Nothing is sent. The channel closes once the lease has been dropped.
+        let (tx, rx) = oneshot::channel::<()>();
+        match &self.remote_saves {
+            Some(saves) => _ = saves.start(follower, (lease, tx)),
+            None => pool.spawn(move || {
+                follower.save_last(|| false);
+                drop((follower, lease, tx));
+            }),
+        }
+        let _ = rx.await;
     }
 
     /// Makes the last saves of all followers, and waits until each has succeeded or been given up.

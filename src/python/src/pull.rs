@@ -26,18 +26,12 @@ struct Reader {
     handle: Arc<Handle>,
 }
 
-impl Reader {
-    fn stop(&self) {
+impl Drop for Reader {
+    fn drop(&mut self) {
         if let Some(follower) = &self.follower {
             // The reader's lease keeps the save from undoing a rollback.
             self.handle.followers.stop(follower, Arc::clone(&self.state));
         }
-    }
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        self.stop();
     }
 }
 
@@ -166,11 +160,18 @@ impl Pull {
         handle.run(py, move |_| state.try_next())
     }
 
-    /// Saves the cursor as dropping the reader would.
-    fn stop(&self, py: Python<'_>) -> PyResult<()> {
+    /// Saves the cursor for the last time, and logs a failure.
+    fn stop(&self) -> PyResult<Pending> {
         let reader = self.0.get()?;
-        py.detach(|| reader.stop());
-        Ok(())
+        let follower = reader.follower.clone();
+        let lease = Arc::clone(&reader.state);
+        let handle = Arc::clone(&reader.handle);
+        Ok(Pending::new(async move {
+            if let Some(follower) = follower {
+                handle.followers.stop_async(follower, lease, &handle.reads).await;
+            }
+            Ok(())
+        }))
     }
 
     /// Waits for the next batch. It is empty at the end of the range. Cancelling the result may lose a batch.

@@ -349,14 +349,20 @@ impl Store {
         self.run(py, move |ingest| ingest.collection(stream.0).attributes())
     }
 
-    /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
-    fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<u64>) -> PyResult<Option<u64>> {
+    /// Purges through `upto`, and returns the SeqId of the purge point.
+    fn purge(&self, py: Python<'_>, stream: Stream, upto: u64) -> PyResult<u64> {
         let point = self.handle()?.run(py, move |handle| {
             handle.followers.save(Some(stream.0.id()));
-            match upto {
-                Some(upto) => handle.ingest.collection(stream.0).purge(SeqId(upto)).map(Some),
-                None => handle.ingest.purge_log(stream.0.id()),
-            }
+            handle.ingest.collection(stream.0).purge(SeqId(upto))
+        })?;
+        Ok(point.seq_id.0)
+    }
+
+    /// Purges through the slowest cursor, and returns the SeqId of the purge point.
+    fn purge_consumed(&self, py: Python<'_>, stream: Stream) -> PyResult<Option<u64>> {
+        let point = self.handle()?.run(py, move |handle| {
+            handle.followers.save(Some(stream.0.id()));
+            handle.ingest.purge_log(stream.0.id())
         })?;
         Ok(point.map(|point| point.seq_id.0))
     }

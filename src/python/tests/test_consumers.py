@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import io
+import logging
 import os
 import signal
 import subprocess
@@ -225,10 +226,34 @@ def test_timeout_of_a_wait_raises(ingest: Ingest) -> None:
     with notes.subscribe(block) as one, ingest.subscribe_all(block, "c") as every:
         with pytest.raises(errors.TimedOutError):
             one.wait_for(last, 0.15)
-        with pytest.raises(errors.TimedOutError):
+        with pytest.raises(errors.TimedOutError) as raised:
             every.wait_for("notes", last, 0)
         release.set()
         every.wait_for("notes", last)
+    assert isinstance(raised.value, TimeoutError)
+
+
+def test_purge_without_a_position_removes_nothing(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    (last,) = notes.append(ids("a"))
+    notes.cursor("c").advance(last)
+    with pytest.raises(TypeError):
+        notes.purge(None)
+    assert notes.purge(0) == 0
+    assert [record.id for record in notes.read()] == ["a"]
+
+
+def test_range_of_a_consumer_that_has_caught_up_is_empty(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+
+    async def catch_up() -> list[str]:
+        return [id async for batch in notes.follow("c", notes.stats().last_seq_id) for id in batch.ids]
+
+    assert list(notes.read(end=0)) == []
+    assert asyncio.run(catch_up()) == []
+    (last,) = notes.append(ids("a"))
+    assert [asyncio.run(catch_up()) for _ in range(2)] == [["a"], []]
+    assert list(notes.read(last, last)) == []
 
 
 @pytest.mark.parametrize(("advance", "counts"), [(None, [10, 10, 10]), (False, [10, 20, 30])])
@@ -345,6 +370,28 @@ def test_iterators_share_one_grace_period(tmp_path: Path, caplog: pytest.LogCapt
     assert "the log does not respond" in caplog.text
 
 
+@pytest.mark.long
+def test_logging_handler_can_close_the_log_in_an_outage(tmp_path: Path) -> None:
+    closed = []
+
+    class Closer(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            ingest.close()
+            closed.append(record.getMessage())
+
+    count = 60  # If each close had its own deadline, they would outlast the wait below.
+    with service(tmp_path) as address:
+        ingest = connect(address, deadline=None)
+        iterators = [asyncio.run(follow_until_unsaved(ingest.collection(uuid4()))) for _ in range(count)]
+    logger = logging.getLogger("stratalog")
+    logger.addHandler(handler := Closer())
+    try:
+        iterators.clear()
+        wait_until(lambda: sum("the cursor was not saved" in message for message in closed) == count)
+    finally:
+        logger.removeHandler(handler)
+
+
 def test_failed_last_save_does_not_affect_later_ones(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with service_process(tmp_path) as (address, server), connect(address) as ingest:
         first, _ = asyncio.run(follow_until_unsaved(ingest.collection("first")))
@@ -353,12 +400,12 @@ def test_failed_last_save_does_not_affect_later_ones(tmp_path: Path, caplog: pyt
         try:
             os.waitpid(server.pid, os.WUNTRACED)
             asyncio.run(first.aclose())
-            wait_until(lambda: "the cursor was not saved" in caplog.text)
+            assert "the cursor was not saved" in caplog.text
         finally:
             server.send_signal(signal.SIGCONT)
         time.sleep(1.5)
         asyncio.run(second.aclose())
-        wait_until(lambda: ingest.collection("second").cursors()[0].log_offset == consumed)
+        assert ingest.collection("second").cursors()[0].log_offset == consumed
 
 
 def test_follow_advances_only_when_the_next_batch_is_requested(ingest: Ingest) -> None:

@@ -7,12 +7,13 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 import stratalog
 from stratalog import Ingest
+from stratalog.errors import TimedOutError
 
 from .conftest import TIMEOUT, service
 
@@ -193,7 +194,8 @@ def test_signal_interrupts_wait_for_callback(tmp_path: Path, method: str) -> Non
     assert running.wait(60)
     with interrupted():
         getattr(subscription if method == "unsubscribe" else ingest, method)()
-    ingest.close(timeout=0)
+    with pytest.raises(TimedOutError):
+        ingest.close(timeout=0)
     Ingest.open(tmp_path).close()
     release.set()
 
@@ -209,7 +211,8 @@ def test_signal_interrupts_remote_calls_during_outage(tmp_path: Path) -> None:
     ):
         with interrupted():
             call()
-    ingest.close(timeout=0)
+    with suppress(TimedOutError):
+        ingest.close(timeout=0)
 
 
 def test_system_exit_propagates_from_inline_callback(ingest: Ingest) -> None:

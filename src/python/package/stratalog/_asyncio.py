@@ -50,13 +50,16 @@ class Follower(AsyncIterator[_native.Records]):
         return records
 
     async def aclose(self) -> None:
-        """End the iteration, save the cursor and release the reader."""
+        """End the iteration, save the cursor and release the reader.
+
+        If a service does not answer for a few seconds, the save is given up and the failure is logged.
+        """
         if self._lock.locked():
             raise RuntimeError("another task is waiting for this iterator; cancel it first")
         pull = self._pull
         self._open_pull = self._pull = self._pending = None
         if pull is not None:
-            await asyncio.to_thread(pull.stop)
+            await resolve(pull.stop())
 
     async def _resume(self, start: Callable[[], _native.Pending]) -> Any:
         """Await the operation that a cancelled call left unfinished, or start a new one."""

@@ -19,7 +19,7 @@ from typing_extensions import Self, Unpack
 from . import _native
 from ._appends import IN_FLIGHT, Append, in_flight, settle
 from ._asyncio import resolve
-from .errors import ConflictError, WrongProcessError
+from .errors import ConflictError, TimedOutError, WrongProcessError
 
 logger = logging.getLogger("stratalog")
 
@@ -216,7 +216,7 @@ class BaseStream:
         """Return the stream's attributes by key."""
         return self._store.attributes(self.name)
 
-    def purge(self, upto: int) -> int | None:
+    def purge(self, upto: int) -> int:
         """Remove the records through a SeqId, and return the SeqId of the purge point.
 
         Raises:
@@ -229,7 +229,7 @@ class BaseStream:
 
         If there are no cursors, this removes nothing and returns ``None``.
         """
-        return self._store.purge(self.name, None)
+        return self._store.purge_consumed(self.name)
 
     def apply_retention(self, **limits: Unpack[Retention]) -> int:
         """Purge the stream down to ``limits`` without passing a cursor, and return the number of records."""
@@ -300,7 +300,7 @@ class BaseLog:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.close(timeout_after(error))
+        self._leave_block(timeout_after(error))
 
     async def __aenter__(self) -> Self:
         return self
@@ -315,8 +315,15 @@ class BaseLog:
                         await resolve(append)
         finally:
             # The interpreter joins this thread at exit, so it must not wait for callbacks indefinitely.
-            await asyncio.to_thread(self.close, _EXIT_TIMEOUT)
+            await asyncio.to_thread(self._leave_block, _EXIT_TIMEOUT)
         settle(appends, 0)
+
+    def _leave_block(self, timeout: float | None) -> None:
+        """Close the log. A timeout is only logged, because the caller has not asked for one."""
+        try:
+            self.close(timeout)
+        except TimedOutError as error:
+            logger.warning("%s", error)
 
     def __repr__(self) -> str:
         try:
@@ -333,6 +340,9 @@ class BaseLog:
 
         If an asynchronous append that is still in progress fails, this raises its error. If one stalls for
         ``timeout`` seconds, this raises ``ConflictError``. The log is closed in either case.
+
+        Raises:
+            TimedOutError: A callback or a request was still running after ``timeout`` seconds.
         """
         try:
             _close(self._store, timeout)
@@ -424,18 +434,19 @@ def _close(store: _native.Store, timeout: float | None) -> None:
         with suppress(Exception):
             settle(appends, _EXIT_TIMEOUT if _native.is_in_callback() else timeout)
     finally:
-        if not store.close(timeout):
-            logger.warning(
-                "stopped waiting for the callbacks and requests of a log after %g s; "
-                "its consumers may not have saved their cursors, and may then receive records again",
-                timeout,
-            )
+        is_finished = store.close(timeout)
         _OPEN_STORES.pop(id(store), None)
         for append in appends:
             IN_FLIGHT.pop(append, None)
     if not settle(appends, 0) and not _native.is_in_callback():
         raise ConflictError(
             "the log was closed while an append was stalled; read it to see if that is stored"
+        )
+    # Without a timeout, only the interpreter's exit can cut the wait short, and ``_close_all`` reports that.
+    if not is_finished and timeout is not None:
+        raise TimedOutError(
+            "stopped waiting for the callbacks and requests of a log that is closing; "
+            "its consumers may not have saved their cursors, and may then receive records again"
         )
 
 
@@ -451,6 +462,8 @@ def close_stores(stores: Iterable[_native.Store]) -> None:
     for store in stores:
         try:
             _close(store, _EXIT_TIMEOUT)
+        except TimedOutError as error:
+            logger.warning("%s", error)
         except Exception:
             logger.exception("failed to close a log")
 

@@ -235,6 +235,7 @@ class Collection(BaseStream):
         first, unless the log is read-only.
 
         Raises:
+            CursorNotFoundError: ``start`` names no cursor. Unlike a consumer, a read does not create one.
             PurgedError: Records after ``start`` have been purged.
             DivergedError: The log has lost the record at ``start``, for example in a restore.
         """
