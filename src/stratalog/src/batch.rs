@@ -254,16 +254,25 @@ pub struct AppendOptions {
 }
 
 /// The records of one append: a [`Batch`], or an array or other iterator of byte strings.
+///
+/// This trait is sealed, so other crates cannot implement it.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a sequence of records",
     note = "pass a `&Batch` or an iterator of byte strings; for a single record, write `[record]`"
 )]
-pub trait IntoBatch {
+pub trait IntoBatch: Sealed {
     /// Returns the records as a batch, without copying them if they already are one.
     fn into_batch<'a>(self) -> Cow<'a, Batch>
     where
         Self: 'a;
 }
+
+/// Other crates cannot name this trait, which seals [`IntoBatch`].
+pub trait Sealed {}
+
+impl Sealed for &Batch {}
+impl Sealed for Batch {}
+impl<I: IntoIterator<Item: AsRef<[u8]>>> Sealed for I {}
 
 impl IntoBatch for &Batch {
     #[inline]

@@ -47,7 +47,7 @@ impl Disk {
     /// Returns a disk that reports its free space, so that a log can recover after [`fill`](Self::fill).
     pub(crate) fn with_space() -> Disk {
         let disk = Disk::default();
-        disk.state.lock().unwrap().space = Some(Space { total_bytes: 4 << 20, available_bytes: 4 << 20 });
+        disk.state.lock().unwrap().space = Some(Space::new(4 << 20, 4 << 20));
         disk
     }
 

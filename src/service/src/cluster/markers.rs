@@ -2,7 +2,7 @@
 //!
 //! The state is stored in attributes, so it survives restarts, snapshots and migrations, and all replicas see
 //! it. Their values are separated by spaces, and times are in microseconds on the
-//! [log's clock](stratalog::ingest::Admin::clock_micros).
+//! [log's clock](stratalog::internal::IngestAdmin::clock_micros).
 
 use std::ops::Range;
 

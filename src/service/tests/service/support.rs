@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use crate::chroma::SHARED;
 
 /// The lowest batch limit that the conformance suite allows.
-pub(crate) const MAX_BATCH_RECORDS: u64 = 100_000;
+pub(crate) const MAX_BATCH_RECORDS: usize = 100_000;
 
 pub(crate) fn is_postgres() -> bool {
     match std::env::var("TEST_BACKEND").as_deref() {
@@ -84,7 +84,7 @@ impl TestLog {
             let options = stratalog_postgres::PostgresOptions::new()
                 .allow_single_node(true)
                 .connections(8)
-                .max_batch_records(MAX_BATCH_RECORDS as usize);
+                .max_batch_records(MAX_BATCH_RECORDS);
             return options.connect(&url).unwrap();
         }
         let options = options.max_batch_records(MAX_BATCH_RECORDS);

@@ -98,11 +98,14 @@ pub struct IngestStatus {
     /// The cursors of all collections, and the log-wide ones, whose stream is [`StreamId::ALL`].
     pub cursors: Vec<Cursor>,
     /// The log's unique ID, or an empty string if it has none.
+    #[doc(hidden)]
     pub log_id: String,
     /// If the log is a copy, the ID of the original and the last SeqId they share.
+    #[doc(hidden)]
     pub copy_of: Option<(String, SeqId)>,
     /// The version of the log service, if the log is behind one.
     pub service_version: Option<String>,
     /// Backend-specific metrics, as names and values.
+    #[doc(hidden)]
     pub metrics: Vec<(String, f64)>,
 }

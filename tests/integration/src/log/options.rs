@@ -51,7 +51,7 @@ fn extreme_sizes() {
         Options::checkpoint_bytes,
         Options::max_record_bytes,
         Options::max_batch_bytes,
-        Options::max_batch_records,
+        |options, records| options.max_batch_records(records as usize),
         Options::queue_bytes,
     ];
     for set in setters {

@@ -81,7 +81,7 @@ impl ConsumerFile {
         let end =
             read_end(&mut file, size, stream.id(), synced.unwrap_or_default()).map_err(io_error("read"))?;
         let end = end.map_err(|content| {
-            let message = format!("not a `subscribe` output file for stream {stream}: found {content}");
+            let message = format!("not a `subscribe` output file for collection {stream}: found {content}");
             file_error(Exit::Failed, &message).help("nothing was changed; choose a different --output file")
         })?;
         if end.position < size {
