@@ -1,6 +1,6 @@
 //! Pull-based reading of a collection.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use pyo3::exceptions::PyRuntimeError;
@@ -20,17 +20,26 @@ use crate::records::Records;
 pub(crate) struct Pull(ProcessLocal<Reader>);
 
 struct Reader {
-    /// A call that has been cancelled may still be using this.
-    state: Arc<Mutex<ReaderState>>,
-    follower: Option<Arc<Follower>>,
+    /// This is `None` once the reader has been stopped. A call that has been cancelled may still be using the state.
+    state: std::sync::Mutex<Option<Arc<Mutex<ReaderState>>>>,
+    /// The state owns the follower, if there is one.
+    follower: Weak<Follower>,
     handle: Arc<Handle>,
+}
+
+impl Reader {
+    /// Ends the reader. If it advances a cursor, this returns what the last save needs: the follower, and the state,
+    /// whose lease keeps the save from undoing a rollback.
+    fn end(&self) -> Option<(Arc<Follower>, Arc<Mutex<ReaderState>>)> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        Some((self.follower.upgrade()?, state))
+    }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        if let Some(follower) = &self.follower {
-            // The reader's lease keeps the save from undoing a rollback.
-            self.handle.followers.stop(follower, Arc::clone(&self.state));
+        if let Some((follower, lease)) = self.end() {
+            self.handle.followers.stop(&follower, lease);
         }
     }
 }
@@ -101,8 +110,11 @@ impl Range {
 
 impl Pull {
     pub(crate) fn new(pull: ingest::Pull, follower: Option<Arc<Follower>>, handle: Arc<Handle>) -> Self {
-        let state = ReaderState { pull, follower: follower.clone(), returned: None };
-        Pull(ProcessLocal::new(Reader { state: Arc::new(Mutex::new(state)), follower, handle }))
+        Pull(ProcessLocal::new(Reader {
+            follower: follower.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            state: Some(Arc::new(Mutex::new(ReaderState { pull, follower, returned: None }))).into(),
+            handle,
+        }))
     }
 
     /// Opens a reader without blocking. If it reads only new records, it sees all later asynchronous appends.
@@ -147,8 +159,10 @@ impl Pull {
 
     fn lock(&self) -> PyResult<(OwnedMutexGuard<ReaderState>, &Arc<Handle>)> {
         let Reader { state, handle, .. } = self.0.get()?;
+        let state = state.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let state = state.ok_or_else(|| PyRuntimeError::new_err("the reader has been stopped"))?;
         let busy = |_| PyRuntimeError::new_err("the reader is in use by another call");
-        Ok((Arc::clone(state).try_lock_owned().map_err(busy)?, handle))
+        Ok((state.try_lock_owned().map_err(busy)?, handle))
     }
 }
 
@@ -160,14 +174,13 @@ impl Pull {
         handle.run(py, move |_| state.try_next())
     }
 
-    /// Saves the cursor for the last time, and logs a failure.
-    fn stop(&self) -> PyResult<Pending> {
+    /// Ends the reader and saves its cursor, or logs why it could not.
+    fn stop(&self, py: Python<'_>) -> PyResult<Pending> {
         let reader = self.0.get()?;
-        let follower = reader.follower.clone();
-        let lease = Arc::clone(&reader.state);
+        let last_save = py.detach(|| reader.end());
         let handle = Arc::clone(&reader.handle);
         Ok(Pending::new(async move {
-            if let Some(follower) = follower {
+            if let Some((follower, lease)) = last_save {
                 handle.followers.stop_async(follower, lease, &handle.reads).await;
             }
             Ok(())

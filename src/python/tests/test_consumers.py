@@ -408,6 +408,27 @@ def test_failed_last_save_does_not_affect_later_ones(tmp_path: Path, caplog: pyt
         assert ingest.collection("second").cursors()[0].log_offset == consumed
 
 
+def test_cancelled_aclose_can_be_awaited_again(tmp_path: Path) -> None:
+    async def main(notes: Collection) -> None:
+        batches, consumed = await follow_until_unsaved(notes)
+        server.send_signal(signal.SIGSTOP)
+        try:
+            os.waitpid(server.pid, os.WUNTRACED)
+            asyncio.current_task().cancel()
+            with pytest.raises(asyncio.CancelledError) as kept:
+                await batches.aclose()
+        finally:
+            server.send_signal(signal.SIGCONT)
+        await batches.aclose()
+        assert notes.cursors()[0].log_offset == consumed
+        notes.cursor("c").rollback(0)
+        assert sum([len(batch) async for batch in notes.follow("c", notes.stats().last_seq_id)]) == 200
+        del kept  # Until here, its traceback has kept the frames of the cancelled call alive.
+
+    with service_process(tmp_path) as (address, server), connect(address) as ingest:
+        asyncio.run(main(ingest.collection("notes")))
+
+
 def test_follow_advances_only_when_the_next_batch_is_requested(ingest: Ingest) -> None:
     notes = ingest.collection("notes")
     notes.append(ids("a", "b"))

@@ -52,14 +52,20 @@ class Follower(AsyncIterator[_native.Records]):
     async def aclose(self) -> None:
         """End the iteration, save the cursor and release the reader.
 
-        If a service does not answer for a few seconds, the save is given up and the failure is logged.
+        If a service does not answer for a few seconds, the save is given up and the failure is logged. If this call
+        is cancelled, the save continues, and another call waits for it.
         """
         if self._lock.locked():
             raise RuntimeError("another task is waiting for this iterator; cancel it first")
-        pull = self._pull
-        self._open_pull = self._pull = self._pending = None
-        if pull is not None:
-            await resolve(pull.stop())
+        if self._open_pull is not None:
+            # The traceback of a cancelled call can keep its operation, and with it the reader, alive.
+            if self._pending is not None:
+                self._pending.cancel()
+            self._pending = None if self._pull is None else self._pull.stop()
+            self._open_pull = self._pull = None
+        if (save := self._pending) is not None:
+            async with self._lock:
+                await self._resume(lambda: save)
 
     async def _resume(self, start: Callable[[], _native.Pending]) -> Any:
         """Await the operation that a cancelled call left unfinished, or start a new one."""

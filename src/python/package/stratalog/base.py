@@ -336,7 +336,8 @@ class BaseLog:
         """End all subscriptions, commit pending writes and unlock the directory. This is idempotent.
 
         If a callback is still running after ``timeout`` seconds, or a signal interrupts the wait, its batch
-        is left unacknowledged. A local log is synced and unlocked regardless.
+        is left unacknowledged. A local log is synced and unlocked regardless, and a remote one finishes
+        closing in the background.
 
         If an asynchronous append that is still in progress fails, this raises its error. If one stalls for
         ``timeout`` seconds, this raises ``ConflictError``. The log is closed in either case.

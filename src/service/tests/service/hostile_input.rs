@@ -182,11 +182,10 @@ async fn purge_without_a_position_removes_nothing() {
     let service = TestServer::start().await;
     let mut client = service.ingest_client().await;
     let id = new_id();
-    let submit =
-        v1::SubmitRequest { collection: id.clone(), operations: vec![record(1)], ..Default::default() };
-    client.submit(submit).await.unwrap();
+    // An append through the service could add Chroma's cursors, which would hold back every purge.
     let collection = service.ingest.collection(&id);
-    collection.cursor("c").advance(collection.stats().unwrap().last_seq_id).unwrap();
+    let seq_id = service.ingest.submit_embedding(&id, &stratalog::ingest::OperationRecord::add("a")).unwrap();
+    collection.cursor("c").advance(seq_id).unwrap();
 
     let request = |bound| v1::PurgeRequest { collection: id.clone(), bound };
     for bound in [None, Some(Bound::Consumed(false))] {
