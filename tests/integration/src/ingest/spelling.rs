@@ -112,19 +112,21 @@ fn streams_and_collections_take_the_same_calls() -> Result<()> {
 
 #[test]
 fn pull_of_an_empty_range_is_finished() -> Result<()> {
-    let notes = Ingest::ephemeral()?.collection("notes");
-    notes.append(["a", "b", "c"].map(OperationRecord::add))?;
-    notes.cursor("indexer").advance(SeqId(2))?;
-    for start in [Start::After(SeqId(2)), Start::cursor("indexer")] {
-        for end in [0, 1, 2] {
-            let options = PullOptions::new().start(start.clone()).end(SeqId(end));
+    let ingest = Ingest::ephemeral()?;
+    let seq_ids = ingest.submit_embeddings("notes", &["a", "b", "c"].map(OperationRecord::add))?;
+    let notes = ingest.collection("notes");
+    notes.cursor("indexer").advance(seq_ids[1])?;
+    for start in [Start::After(seq_ids[1]), Start::cursor("indexer")] {
+        for end in [SeqId(0), seq_ids[0], seq_ids[1]] {
+            let options = PullOptions::new().start(start.clone()).end(end);
             let mut pull = notes.pull(options.clone())?;
             assert!(pull.next_batch(None)?.is_empty());
-            assert_eq!((pull.seq_id(), pull.is_finished()), (SeqId(2), true));
+            assert_eq!((pull.seq_id(), pull.is_finished()), (seq_ids[1], true));
             assert!(pollster::block_on(notes.pull(options)?.into_stream().next()).is_none());
         }
     }
-    notes.pull(PullOptions::new().start(SeqId(9)).end(SeqId(3))).unwrap_err();
+    let unassigned = ingest.status()?.committed.next();
+    notes.pull(PullOptions::new().start(unassigned).end(seq_ids[2])).unwrap_err();
     Ok(())
 }
 
