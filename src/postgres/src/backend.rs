@@ -17,6 +17,7 @@ use stratalog::{
 };
 use stratalog_runtime::{InFlightLimit, Runtime, Writer};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
@@ -24,11 +25,13 @@ use crate::address::Address;
 use crate::append::{AppendQueue, QueuedBatch};
 use crate::database::Database;
 use crate::failure::{decode_error, invalid};
+use crate::options::PostgresOptions;
+use crate::peek::{PeekQueue, decode_attributes};
 use crate::pool::Pool;
 use crate::query::{Outcome, Query, get, get_id, get_name, get_u64, params, to_bigint, uuid};
 use crate::retention::Policy;
 use crate::store::{Store, decode_info};
-use crate::{PostgresOptions, cursors, open, payload, read, schema, status, watch};
+use crate::{cursors, open, payload, read, schema, status, watch};
 
 /// Matches the default of a local log.
 const MAX_BATCH_BYTES: u64 = 64 << 20;
@@ -58,13 +61,6 @@ const DELETE: &str = "select * from report(null, delete_collections($1, $2, $3))
 const PURGE: &str = "select blocking_cursor, report.* from purge_collection($1, $2), report($1, results)";
 const HAVING_ATTRIBUTE: &str = "select collection from attributes where collection = any($1) and key = $2";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
-/// Every way to lose commits starts another server or copies the rows, which changes the history.
-const PEEK: &str = "
-    select coalesce(purged_offset, 0) + 1 as first_offset, coalesce(next_offset, 1) as next_offset,
-        (select log_offset from cursors where collection = $1 and cursors.name = $2) as cursor_offset,
-        extract(epoch from pg_postmaster_start_time()) || ' ' || row_origin(metadata.xmin) as history, keys, contents
-    from metadata left join collections on id = $1,
-        (select array_agg(key) keys, array_agg(value) contents from attributes where collection = $1) found";
 const FIND_ATTRIBUTES: &str =
     "select key, value, collection from attributes where key >= $1 and key < $2 order by key limit $3";
 const LAGGING: &str = "
@@ -91,6 +87,7 @@ struct PostgresBackend {
     log_id: String,
     store: Arc<Store>,
     queue: Arc<AppendQueue>,
+    peeks: PeekQueue,
     in_flight: InFlightLimit,
 }
 
@@ -118,6 +115,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         log_id: log_id.to_string(),
         store: Arc::clone(&store),
         queue: Arc::new(AppendQueue::new(Arc::clone(&store), size_limit)),
+        peeks: PeekQueue::start(Arc::clone(&store)),
         in_flight: InFlightLimit::new(&info, writer, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES),
         info,
     };
@@ -140,7 +138,7 @@ impl PostgresBackend {
         repeat_since: Option<i64>,
     ) -> Result<PendingAppend> {
         let id = collection.id();
-        // Collections commit independently, so the batch would be rejected if it overtook its predecessor.
+        // One collection can overtake another, and the batch would be rejected if it overtook its predecessor.
         match options
             .producer
             .and_then(|(producer, _)| self.queue.collection_of(producer))
@@ -171,6 +169,7 @@ impl PostgresBackend {
             checksum: batch.checksum(),
             input_position: options.input_position,
             repeat_since,
+            queued_at: Instant::now(),
             deadline,
             cancellation: Cancellation::current(),
             tx,
@@ -354,14 +353,7 @@ impl Backend for PostgresBackend {
     }
 
     fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {
-        let response = self.store.call(Query::read(PEEK, params![uuid(id), cursor.as_bytes().to_vec()]))?;
-        let row = response.row()?;
-        Ok(Peek {
-            log_offsets: LogOffset(get_u64(row, "first_offset")?)..LogOffset(get_u64(row, "next_offset")?),
-            cursor: get::<Option<i64>>(row, "cursor_offset")?.map(|offset| LogOffset(offset.cast_unsigned())),
-            history: Some(get(row, "history")?),
-            attributes: decode_attributes(row)?,
-        })
+        self.peeks.peek(id, cursor)
     }
 
     fn find_attributes(
@@ -578,13 +570,6 @@ impl Backend for PostgresBackend {
 
 fn decode_attribute(row: &Row) -> Result<(String, Vec<u8>)> {
     Ok((get_name(row, "key")?, get(row, "value")?))
-}
-
-/// Decodes the arrays `keys` and `contents`.
-fn decode_attributes(row: &Row) -> Result<Attributes> {
-    let array = |column| get::<Option<Vec<Vec<u8>>>>(row, column).map(Option::unwrap_or_default);
-    let keys = array("keys")?.into_iter().map(|key| String::from_utf8_lossy(&key).into_owned());
-    Ok(keys.zip(array("contents")?).collect())
 }
 
 fn decode_backlog(row: &Row) -> Result<Backlog> {

@@ -5,9 +5,13 @@ use tokio::time::Instant;
 use tokio_postgres::error::DbError;
 use uuid::Uuid;
 
-use crate::database::CANCELLATION;
 use crate::failure::{DEADLINE_EXPIRED, Failure};
 use crate::query::{Param, params, to_bigint};
+
+tokio::task_local! {
+    /// The cancellation token of the current request. Unset in background tasks.
+    pub(crate) static CANCELLATION: Cancellation;
+}
 
 /// The conditions under which one attempt to write may commit.
 pub(crate) struct CommitCheck {
@@ -59,15 +63,16 @@ impl CommitCheck {
         if writers.is_empty() { params![deadline] } else { params![deadline, writers, numbers] }
     }
 
-    /// Classifies an error. If it says that an epoch is over, cancels its writes so that the retry omits
-    /// them.
+    /// Classifies an error. If it says that an epoch is over, cancels its writes and those of the writer's
+    /// earlier epochs, so that the retry omits them.
     pub(crate) fn failure(&self, error: tokio_postgres::Error) -> Failure {
         let detail =
             error.as_db_error().filter(|error| error.code().code() == "SL002").and_then(DbError::detail);
         let Some(&ended) = detail.and_then(|index| self.epochs.get(index.parse::<usize>().ok()?)) else {
             return error.into();
         };
-        self.tokens.iter().filter(|token| token.epoch() == Some(ended)).for_each(Cancellation::cancel);
-        Failure::Transient("a write from a later epoch has committed".to_owned())
+        let is_over = |epoch: Epoch| epoch.writer == ended.writer && epoch.number <= ended.number;
+        self.tokens.iter().filter(|token| token.epoch().is_some_and(is_over)).for_each(Cancellation::cancel);
+        Failure::Overdue("a write from a later epoch has committed".to_owned())
     }
 }

@@ -1,5 +1,6 @@
 //! Reads and updates cursors, one at a time or for many collections in one transaction.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ const STATE: &str = "
 const ADVANCE: &str = "select * from report($1, advance_cursor($1, $2, $3, $4, $5, $6))";
 const ROLLBACK: &str = "select * from report($1, rollback_cursor($1, $2, $3, $4, $5, $6))";
 const DELETE: &str = "select * from report($1, delete_cursor($1, $2, $3, $4, $5))";
-const SAVE: &str = "select * from save_cursors($1, $2, $3, $4, $5, $6)";
+const SAVE: &str = "
+    select * from save_cursors(array(select row(save.*)::save_input from unnest($1, $2, $3, $4, $5) save), $6)";
 
 /// Returns the cursors of a collection once they have been replicated.
 pub(crate) fn list(store: &Arc<Store>, id: StreamId) -> Result<Vec<Cursor>> {
@@ -74,7 +76,13 @@ pub(crate) fn save_many(store: &Arc<Store>, saves: &[Save], may_wait: bool) -> R
     if let Some(Err(error)) = saves.first().map(check) {
         return Ok(vec![Saved::Refused(error)]);
     }
-    let saves = &saves[..saves.iter().take_while(|save| check(save).is_ok()).count()];
+    // The second save of a cursor also ends the list, because it depends on the result of the first.
+    let mut listed = HashSet::new();
+    let fitting = saves.iter().take_while(|save| {
+        check(save).is_ok()
+            && save.advance.iter().all(|advance| listed.insert((save.stream, &advance.cursor)))
+    });
+    let saves = &saves[..fitting.count()];
     let outcomes = if may_wait {
         let saves = saves.to_vec();
         store.run(|store| async move { save_waiting(&store, &saves).await })?
@@ -88,7 +96,7 @@ pub(crate) fn save_many(store: &Arc<Store>, saves: &[Save], may_wait: bool) -> R
 async fn save_waiting(store: &Store, saves: &[Save]) -> Result<Vec<(Outcome, SeqId)>> {
     let deadline = store.deadline();
     loop {
-        let permit = time::timeout(LOCK_POLL_INTERVAL, store.waiting_saves.acquire()).await;
+        let permit = time::timeout(LOCK_POLL_INTERVAL, store.lock_waits.acquire()).await;
         let outcomes = store.database.call(&save_query(saves, permit.is_ok()), deadline).await?.outcomes()?;
         if !outcomes.iter().any(|(outcome, _)| matches!(outcome, Outcome::Locked)) {
             return Ok(outcomes);

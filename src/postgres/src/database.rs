@@ -18,7 +18,7 @@ use stratalog_runtime::{Attempt, Writer};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
-use crate::commit::CommitCheck;
+use crate::commit::{CANCELLATION, CommitCheck};
 use crate::failure::Failure;
 use crate::pool::{Pool, PooledSession};
 use crate::query::{Query, Response, params};
@@ -38,11 +38,6 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(5))
     .with_max_delay(Duration::from_millis(200))
     .without_max_times();
-
-tokio::task_local! {
-    /// The cancellation token of the current request. Unset in background tasks.
-    pub(crate) static CANCELLATION: Cancellation;
-}
 
 /// The database that stores a log.
 pub(crate) struct Database {
@@ -115,6 +110,9 @@ impl Database {
                     // An attempt that the deadline has cut short says less about the cause than the previous one.
                     if attempts == 1 || Instant::now() < deadline {
                         reason = failure.to_string();
+                    }
+                    if query.is_shared && !may_have_committed && !matches!(failure, Failure::Overdue(_)) {
+                        break;
                     }
                 }
             }
@@ -198,7 +196,9 @@ impl Database {
         }
         let timeline = pooled.session.timeline;
         match &response {
-            Ok(_) | Err(Failure::Fatal(_) | Failure::Denied(_)) => self.pool.release(pooled),
+            Ok(_) | Err(Failure::Overdue(_) | Failure::Fatal(_) | Failure::Denied(_)) => {
+                self.pool.release(pooled)
+            }
             Err(Failure::Indeterminate(_)) => self.pool.discard(pooled),
             Err(Failure::Transient(_)) => {}
         }

@@ -28,6 +28,9 @@ mod open;
 mod options;
 mod parameters;
 mod payload;
+mod peek;
+mod pipeline;
+mod poll;
 mod pool;
 mod query;
 mod read;
@@ -38,6 +41,7 @@ mod status;
 mod store;
 mod timeline;
 mod tls;
+mod version;
 mod watch;
 
 pub use options::PostgresOptions;
@@ -49,4 +53,32 @@ use stratalog::ingest::{Ingest, Result};
 /// See [`PostgresOptions::connect`].
 pub fn connect(address: &str) -> Result<Ingest> {
     PostgresOptions::new().connect(address)
+}
+
+impl PostgresOptions {
+    /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the
+    /// primary. libpq's `keyword=value` form, `PG*` variables and password file are supported too.
+    ///
+    /// | Parameters | Notes |
+    /// |---|---|
+    /// | `host`, `hostaddr`, `port`, `dbname`, `user`, `password`, `passfile`, `options` | As in libpq |
+    /// | `keepalives`, `keepalives_idle`, `keepalives_interval`, `keepalives_count`, `tcp_user_timeout` | As in libpq |
+    /// | `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `sslsni`, `sslnegotiation`, `channel_binding` | See below |
+    /// | `connect_timeout` | Seconds per attempt, 15 by default |
+    /// | `application_name` | Defaults to `stratalog` |
+    /// | `target_session_attrs` | `any`, `primary` or `read-write`; the primary is always selected |
+    /// | `schema` | See [`schema`](Self::schema) |
+    ///
+    /// TLS is stricter than in libpq. A failed handshake never falls back to plaintext, a named certificate file
+    /// must exist, and `sslrootcert` makes `verify-full` the default. X.509 v1 server certificates work only with
+    /// unverified TLS 1.3, and P-521 keys are not supported. Without the `tls` feature, TCP needs `sslmode=disable`.
+    ///
+    /// # Errors
+    /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the
+    /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address or a server that could lose
+    /// acknowledged writes. Returns [`OutOfRange`](stratalog::Error::OutOfRange) if an option is out of range.
+    pub fn connect(&self, address: &str) -> Result<Ingest> {
+        self.validate()?;
+        backend::connect(address, self)
+    }
 }

@@ -9,7 +9,8 @@ use uuid::Uuid;
 use crate::database::Database;
 use crate::failure::{decode_error, invalid};
 use crate::query::{Query, get, params};
-use crate::schema::{self, RETRY_INTERVAL, VERSION};
+use crate::schema::{self, RETRY_INTERVAL};
+use crate::version::VERSION;
 
 const LOG_ID: &str = "select log_id from metadata";
 /// Every version of the schema must support this query.

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use stratalog::Retention;
-use stratalog::ingest::{Ingest, Result};
+use stratalog::ingest::Result;
 use stratalog_runtime::NO_DEADLINE;
-
-use crate::backend;
 
 const MAX_CONNECTIONS: usize = 10_000;
 const MAX_BATCH_RECORDS: usize = 1 << 20;
@@ -149,28 +147,8 @@ impl PostgresOptions {
         self
     }
 
-    /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the
-    /// primary. libpq's `keyword=value` form, `PG*` variables and password file are supported too.
-    ///
-    /// | Parameters | Notes |
-    /// |---|---|
-    /// | `host`, `hostaddr`, `port`, `dbname`, `user`, `password`, `passfile`, `options` | As in libpq |
-    /// | `keepalives`, `keepalives_idle`, `keepalives_interval`, `keepalives_count`, `tcp_user_timeout` | As in libpq |
-    /// | `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, `sslsni`, `sslnegotiation`, `channel_binding` | See below |
-    /// | `connect_timeout` | Seconds per attempt, 15 by default |
-    /// | `application_name` | Defaults to `stratalog` |
-    /// | `target_session_attrs` | `any`, `primary` or `read-write`; the primary is always selected |
-    /// | `schema` | See [`schema`](Self::schema) |
-    ///
-    /// TLS is stricter than in libpq. A failed handshake never falls back to plaintext, a named certificate file
-    /// must exist, and `sslrootcert` makes `verify-full` the default. X.509 v1 server certificates work only with
-    /// unverified TLS 1.3, and P-521 keys are not supported. Without the `tls` feature, TCP needs `sslmode=disable`.
-    ///
-    /// # Errors
-    /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the
-    /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address or a server that could lose
-    /// acknowledged writes. Returns [`OutOfRange`](stratalog::Error::OutOfRange) if an option is out of range.
-    pub fn connect(&self, address: &str) -> Result<Ingest> {
+    /// Checks that the numeric options are in range.
+    pub(crate) fn validate(&self) -> Result<()> {
         for (name, value, min, max) in [
             ("connections", self.connections, 2, MAX_CONNECTIONS),
             ("max_batch_records", self.max_batch_records, 1, MAX_BATCH_RECORDS),
@@ -181,6 +159,6 @@ impl PostgresOptions {
                 );
             }
         }
-        backend::connect(address, self)
+        Ok(())
     }
 }

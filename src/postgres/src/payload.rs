@@ -9,6 +9,8 @@ use stratalog::Batch;
 
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 8;
+/// Rows are read whole, so a collection's batches are split into rows of about this size.
+pub(crate) const TARGET_ROW_BYTES: usize = 256 << 10;
 
 pub(crate) fn encode(batch: &Batch) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(batch.iter().map(|record| HEADER_BYTES + record.len()).sum());

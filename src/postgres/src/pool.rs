@@ -16,10 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
-use crate::PostgresOptions;
 use crate::address::Address;
 use crate::commit::CommitCheck;
 use crate::failure::{Failure, invalid};
+use crate::options::PostgresOptions;
 use crate::query::{Query, params};
 use crate::session::{BusyProcess, ConnectConfig, Session};
 

@@ -10,8 +10,8 @@ use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
 
 use crate::failure::decode_error;
-use crate::schema::VERSION;
 use crate::timeline::Timeline;
+use crate::version::VERSION;
 
 /// Boxes the parameters of a [`Query`].
 macro_rules! params {
@@ -53,6 +53,9 @@ pub(crate) struct Query {
     pub(crate) is_fenced: bool,
     /// Whether the statement must fail if the log has another schema version or has been migrated.
     pub(crate) is_versioned: bool,
+    /// Whether the statement serves several callers, of which one may be the cause of a failure. It then fails instead of
+    /// being retried, provided that nothing was written, so that the callers can try separately.
+    pub(crate) is_shared: bool,
     /// Time added to the timeout of each attempt.
     pub(crate) extra_timeout: Duration,
     /// The time for which an attempt may run past the deadline. No attempt starts after the deadline.
@@ -69,6 +72,7 @@ impl Query {
             writes: false,
             is_fenced: false,
             is_versioned: false,
+            is_shared: false,
             extra_timeout: Duration::ZERO,
             overtime: Duration::ZERO,
             tokens: Vec::new(),
@@ -110,7 +114,7 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    /// Decodes the columns of `report`: the outcome of each operation, and the SeqId of its log offset.
+    /// Decodes the columns of a `response`: the outcome of each operation, and the SeqId of its log offset.
     pub(crate) fn outcomes(&self) -> Result<Vec<(Outcome, SeqId)>> {
         let row = self.row()?;
         let column = |name| row.try_get::<_, Vec<i64>>(name).map_err(|_| decode_error("results"));
@@ -164,7 +168,7 @@ pub(crate) fn uuid(id: StreamId) -> Uuid {
     Uuid::from_bytes(*id.as_bytes())
 }
 
-/// The result of one operation in a stored function. See the type `status` in `schema.sql`.
+/// The result of one operation in a stored function. See the type `status` in `schema/requests.sql`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// Success, with a log offset and a number. For an append, the first log offset and the record count.

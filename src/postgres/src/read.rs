@@ -6,9 +6,8 @@ use stratalog::internal::{CursorState, Page, PageLimits, PageRequest, ReadFrom};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
 use tokio_postgres::Row;
 
-use crate::append::TARGET_ROW_BYTES;
 use crate::failure::decode_error;
-use crate::payload;
+use crate::payload::{self, TARGET_ROW_BYTES};
 use crate::query::{Query, get, get_u64, params, to_bigint, uuid};
 use crate::store::{Reading, Store, decode_info, decode_status};
 
@@ -18,8 +17,7 @@ const PAGES: &str = "
     select page.*, first_offset, record_count, unix_micros, records
     from (
         select request, (state).*, purged_seq, valid_seq, start_offset, start_seq, first_row, last_row,
-            log_offset as cursor_offset,
-            case when log_offset is not null then seq_at(collection, log_offset) end as cursor_seq,
+            log_offset as cursor_offset, seq_in(newest, log_offset) as cursor_seq,
             coalesce(generation, (state).cursor_generation, 0) as generation,
             case when start_offset <= (state).purged_offset and $4[request] > 0 then (
                 select min(log_offset) < (state).purged_offset from cursors where collection = (state).id

@@ -18,21 +18,24 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Row, Statement};
 use uuid::Uuid;
 
-use crate::PostgresOptions;
 use crate::address::Address;
 use crate::commit::CommitCheck;
 use crate::connection::Connection;
 use crate::failure::{Failure, invalid};
+use crate::options::PostgresOptions;
 use crate::query::{Param, Query};
 use crate::timeline::{Timeline, Timelines};
+use crate::version::check_version;
 
-const SETTINGS: [&str; 8] = [
+const SETTINGS: [&str; 9] = [
     // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
     "synchronous_commit = on",
     // A warning is the only sign that the wait for a standby was cancelled.
     "client_min_messages = warning",
     // The planner overestimates retention queries, and compiling them takes longer than running them.
     "jit = off",
+    // A scan is the best plan for an empty table, and a session keeps its plans while the table grows.
+    "enable_seqscan = off",
     // A policy then causes an error, instead of hiding records or cursors.
     "row_security = off",
     "exit_on_error = off",
@@ -123,7 +126,7 @@ impl ConnectConfig {
             result => result?,
         };
         if let Some(row) = rows.first() {
-            crate::schema::check_version(row.try_get("version")?)?;
+            check_version(row.try_get("version")?)?;
         }
         let problem = "the database no longer holds the log that was opened";
         match rows.into_iter().next() {
@@ -278,14 +281,16 @@ impl Session {
         self.busy_process.set(self.own_process);
         let (rows, identity) =
             tokio::join!(biased; client.query(&statement, &params), client.query(&identify, &[]));
-        if identity.is_ok() {
+        if let Ok(identity) = &identity {
             self.busy_process.set(None);
+            // The write may have failed only because the server's clock has jumped.
+            identity.iter().for_each(|row| self.read_clock(row));
         }
         let rows = rows.map_err(|error| check.failure(error))?;
         if query.writes {
             self.check_commit(Some(identity))?;
         } else {
-            self.read_clock(&self.config.check_identity(identity, self.timeline)?);
+            self.config.check_identity(identity, self.timeline)?;
         }
         Ok(rows)
     }
@@ -404,7 +409,7 @@ impl Session {
     }
 
     /// Verifies that a commit was replicated, given the result of an identity query that followed it.
-    fn check_commit(&mut self, identity: Option<QueryResult>) -> Result<(), Failure> {
+    fn check_commit(&self, identity: Option<QueryResult>) -> Result<(), Failure> {
         // A commit whose wait for a standby is cancelled reports success, with only a warning.
         if self.connection.take_cancelled_wait() {
             return Err(Failure::Indeterminate("the server did not wait for its standbys".to_owned()));
@@ -414,7 +419,6 @@ impl Session {
             .config
             .check_identity(identity, self.timeline)
             .map_err(|failure| Failure::Indeterminate(failure.to_string()))?;
-        self.read_clock(&identity);
         if !identity.try_get("is_durable").unwrap_or(false) {
             return Err(Failure::Indeterminate("fsync was turned off".to_owned()));
         }

@@ -2,6 +2,7 @@
 //!
 //! The status cache holds only replicated state, so a failover never invalidates it.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::database::{CANCELLATION, Database};
+use crate::commit::CANCELLATION;
+use crate::database::Database;
 use crate::failure::decode_error;
 use crate::query::{Param, Query, Response, get, get_u64, params, to_bigint, uuid};
 
@@ -68,8 +70,12 @@ pub(crate) struct Store {
     pub(crate) cache: Arc<StatusCache>,
     /// The last record that this handle has appended. A database that has lost any of them has lost this one.
     pub(crate) last_append: Mutex<(StreamId, SeqId)>,
-    /// Limits the connections that saves occupy while they wait for a lock.
-    pub(crate) waiting_saves: Semaphore,
+    /// Limits the connections that appends and saves occupy while they wait for a lock.
+    pub(crate) lock_waits: Arc<Semaphore>,
+    /// Limits the connections that delete purged rows in the background.
+    reclaims: Semaphore,
+    /// The arguments of [`spawn_reclaim`](Self::spawn_reclaim) whose tasks are waiting for their turn.
+    waiting_reclaims: Mutex<HashSet<Option<StreamId>>>,
     timeout: Duration,
 }
 
@@ -77,7 +83,9 @@ impl Store {
     pub(crate) fn new(runtime: Runtime, database: Database, timeout: Duration) -> Self {
         Store {
             runtime,
-            waiting_saves: Semaphore::new(database.pool.capacity.div_ceil(4)),
+            lock_waits: Arc::new(Semaphore::new(database.pool.capacity.div_ceil(4))),
+            reclaims: Semaphore::new(database.pool.capacity.div_ceil(8)),
+            waiting_reclaims: Mutex::default(),
             database,
             cache: Arc::default(),
             last_append: Mutex::new((StreamId::from_u128(0), SeqId(0))),
@@ -202,9 +210,16 @@ impl Store {
 
     /// Deletes the purged rows of a collection, or of all collections, in the background. The purge point
     /// must already be replicated.
+    ///
+    /// A task that has not started yet also covers later purges, so the tasks delete more at once when they fall behind.
     pub(crate) fn spawn_reclaim(self: &Arc<Self>, id: Option<StreamId>) {
+        if !self.waiting_reclaims.lock().insert(id) {
+            return;
+        }
         let store = Arc::clone(self);
         self.runtime.spawn(async move {
+            let _turn = store.reclaims.acquire().await;
+            store.waiting_reclaims.lock().remove(&id);
             let result = match id {
                 Some(id) => store.reclaim(vec![uuid(id)]).await,
                 None => store.reclaim_all().await,

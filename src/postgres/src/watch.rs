@@ -1,17 +1,15 @@
 //! Background tasks that poll for appends by other processes, tick the log's clock and reclaim purged rows.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::ErrorKind;
-use stratalog::ingest::Result;
 use stratalog::internal::report_background_error;
 use tokio::time::{self, Instant};
 
-use crate::query::{Query, get_id, params, to_bigint, uuid};
-use crate::store::{Store, decode_status};
+use crate::poll::Poller;
+use crate::store::Store;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,14 +22,6 @@ const TICK_INTERVAL: Duration = Duration::from_secs(10);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of cached collections above which unused ones are evicted.
 const CACHE_CAPACITY: usize = 100_000;
-
-/// Selects those of the collections $1 whose newest SeqId is not $2, whose first log offset is not $3, or whose
-/// last deleted one is not $4.
-const CHANGED: &str = "
-    select known.id as known_id, collections.*, seq_at(id, purged_offset) as purged_seq
-    from unnest($1, $2, $3, $4) known (id, seq, start, deleted) left join collections using (id)
-    where coalesce(newest_seq, 0) <> seq or coalesce(purged_offset, 0) + 1 <> start
-        or coalesce(deleted_offset, 0) <> deleted";
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
@@ -48,13 +38,14 @@ pub(crate) fn spawn(store: &Arc<Store>) {
 }
 
 async fn poll_periodically(store: Weak<Store>, last_success: Arc<Mutex<Instant>>) {
+    let mut poller = Poller::default();
     let mut interval = MIN_POLL_INTERVAL;
     loop {
         time::sleep(interval).await;
         let Some(store) = store.upgrade() else { return };
         let start = Instant::now();
         // After any other kind of failure, the next poll picks up what this one missed.
-        let result = poll(&store).await;
+        let result = poller.poll(&store).await;
         if result.is_ok() {
             *last_success.lock() = Instant::now();
         }
@@ -66,31 +57,6 @@ async fn poll_periodically(store: Weak<Store>, last_success: Arc<Mutex<Instant>>
         store.cache.evict(CACHE_CAPACITY);
         interval = (start.elapsed() * POLL_INTERVAL_FACTOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     }
-}
-
-async fn poll(store: &Store) -> Result<()> {
-    // Captured before the query, so that a concurrent append is not mistaken for data loss.
-    let before: HashMap<_, _> = store.cache.in_use().into_iter().map(|id| (id, store.cached(id))).collect();
-    if before.is_empty() {
-        return Ok(());
-    }
-    let (ids, seq_ids, starts): (Vec<_>, Vec<_>, Vec<_>) = before
-        .iter()
-        .map(|(id, status)| (uuid(*id), to_bigint(status.committed.0), to_bigint(status.log_offsets.start.0)))
-        .collect();
-    let deleted: Vec<_> = before.values().map(|status| to_bigint(status.last_deleted.0)).collect();
-    let query = Query::read(CHANGED, params![ids, seq_ids, starts, deleted]);
-    let response = store.database.call(&query, store.deadline()).await?;
-    let is_current = response.rows.is_empty() && store.database.is_recently_confirmed(&response);
-    if !is_current && store.database.barrier(store.deadline()).await? == response.timeline {
-        for row in &response.rows {
-            let id = get_id(row, "known_id")?;
-            let current = decode_status(Some(row))?;
-            store.cache.rewind(id, before.get(&id).unwrap_or(&current), &current);
-            store.publish(id, &current);
-        }
-    }
-    Ok(())
 }
 
 async fn tick_periodically(store: Weak<Store>) {

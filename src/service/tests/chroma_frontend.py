@@ -329,7 +329,8 @@ class Cluster:
     def register(self, count: int) -> list[str]:
         """Create collections that bypass the frontend. Their IDs, and so their replicas, are reproducible."""
         first = len(self.workers.collections)
-        ids = [str(uuid.uuid5(uuid.NAMESPACE_OID, str(first + n))) for n in range(count)]
+        hashes = [uuid.uuid5(uuid.NAMESPACE_OID, str(first + n)) for n in range(count)]
+        ids = [str(uuid.UUID(int=digest.int, version=4)) for digest in hashes]
         for id in ids:
             self.workers.collections[id] = {"collection": {"id": id, "log_position": 0}}
             self.workers.compacted[id] = {}

@@ -6,17 +6,19 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Starts a proxy that adds `round_trip` to one connection to `upstream`, without limiting its bandwidth.
+/// Starts a proxy that adds `round_trip` to each connection to `upstream`, without limiting its bandwidth.
 ///
 /// It uses threads, because tokio's timers are too coarse for a delay of a millisecond.
 pub(crate) fn start(upstream: SocketAddr, round_trip: Duration) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
-    thread::spawn(move || {
-        let (client, _) = listener.accept()?;
-        let server = TcpStream::connect(upstream)?;
-        relay(client.try_clone()?, server.try_clone()?, round_trip / 2)?;
-        relay(server, client, round_trip / 2)
+    thread::spawn(move || -> io::Result<()> {
+        loop {
+            let (client, _) = listener.accept()?;
+            let server = TcpStream::connect(upstream)?;
+            relay(client.try_clone()?, server.try_clone()?, round_trip / 2)?;
+            relay(server, client, round_trip / 2)?;
+        }
     });
     Ok(address)
 }

@@ -19,11 +19,35 @@ use crate::support::{self, Replica};
 /// The number of threads that append.
 pub(crate) const PRODUCERS: usize = 16;
 pub(crate) const RECORD_BYTES: usize = 1536;
+/// The time that a consumer gets to save the cursors of its start.
+pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
 /// Returns the time in seconds. Each record carries the time of its append.
 fn now() -> f64 {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     START.elapsed().as_secs_f64()
+}
+
+/// Returns a record whose ID is the current time.
+pub(crate) fn record() -> OperationRecord {
+    OperationRecord::add(now().to_string()).embedding([0.5; RECORD_BYTES / 4])
+}
+
+/// Appends the batches 0, 1, 2 and so on while `admit` accepts their number, and returns how many it has appended.
+/// `append` receives the numbers of the producer and of the batch.
+pub(crate) fn produce(
+    producers: usize,
+    append: impl Fn(usize, usize) -> Result<()> + Sync,
+    admit: impl Fn(usize) -> bool + Sync,
+) -> Result<usize> {
+    let run = |producer: usize| -> Result<usize> {
+        let numbers = (producer..).step_by(producers).take_while(|number| admit(*number));
+        numbers.map(|number| append(producer, number).map(|()| 1)).sum()
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..producers).map(|producer| scope.spawn(move || run(producer))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+    })
 }
 
 /// Collects the time in milliseconds from each record's append to its delivery.
@@ -33,6 +57,18 @@ pub(crate) struct Sink(Arc<Mutex<Vec<f64>>>);
 impl Sink {
     fn receive(&self, sent: f64) {
         self.0.lock().push((now() - sent) * 1e3);
+    }
+
+    /// Receives the records of all collections, saves their cursors and purges.
+    pub(crate) fn subscribe(&self, ingest: &Ingest) -> Result<Subscriptions> {
+        let sink = self.clone();
+        let options = SubscribeOptions::from(Start::cursor("consumer")).purge(true);
+        Ok(ingest.subscribe_all(options, move |_, entries| {
+            for entry in entries {
+                sink.receive(entry.record.id().parse()?);
+            }
+            Ok(())
+        })?)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -63,57 +99,28 @@ pub(crate) trait Queue: Sync {
 pub(crate) struct LogQueue {
     consumer: Option<Subscriptions>,
     producer: Ingest,
-    location: String,
-    service: Option<(Replica, Runtime)>,
+    replica: Replica,
+    _runtime: Runtime,
 }
 
 impl LogQueue {
-    pub(crate) fn on_postgres(location: &str) -> Self {
-        LogQueue {
-            consumer: None,
-            producer: support::open(location),
-            location: location.into(),
-            service: None,
-        }
-    }
-
     pub(crate) fn behind_service(location: &str) -> Result<Self> {
         let runtime = Runtime::new()?;
         let replica =
             runtime.block_on(async { Replica::start(location, support::start_sysdb().unwrap()).await });
         let producer = stratalog_client::connect(&format!("http://{}", replica.address))?;
-        Ok(LogQueue {
-            consumer: None,
-            producer,
-            location: location.into(),
-            service: Some((replica, runtime)),
-        })
+        Ok(LogQueue { consumer: None, producer, replica, _runtime: runtime })
     }
 }
 
 impl Queue for LogQueue {
     fn append(&self, _producer: usize, tenant: usize) -> Result<()> {
-        let record = OperationRecord::add(now().to_string()).embedding([0.5; RECORD_BYTES / 4]);
-        Ok(self.producer.submit_embedding(format!("tenant-{tenant}"), &record).map(drop)?)
+        Ok(self.producer.submit_embedding(format!("tenant-{tenant}"), &record()).map(drop)?)
     }
 
     fn consume(&mut self, round_trip: Duration, sink: Sink) -> Result<()> {
-        let ingest = match &self.service {
-            Some((replica, _)) => {
-                stratalog_client::connect(&format!("http://{}", delayed(replica.address, round_trip)?))?
-            }
-            None => {
-                ensure!(round_trip.is_zero(), "the proxy cannot delay a pool of connections");
-                support::open(&self.location)
-            }
-        };
-        let options = SubscribeOptions::from(Start::cursor("consumer")).purge(true);
-        self.consumer = Some(ingest.subscribe_all(options, move |_, entries| {
-            for entry in entries {
-                sink.receive(entry.record.id().parse()?);
-            }
-            Ok(())
-        })?);
+        let address = delayed(self.replica.address, round_trip)?;
+        self.consumer = Some(sink.subscribe(&stratalog_client::connect(&format!("http://{address}"))?)?);
         Ok(())
     }
 }
@@ -153,6 +160,7 @@ impl Queue for RedisQueue {
     }
 }
 
-fn delayed(server: SocketAddr, round_trip: Duration) -> Result<SocketAddr> {
+/// Returns an address that reaches `server` with an additional `round_trip`.
+pub(crate) fn delayed(server: SocketAddr, round_trip: Duration) -> Result<SocketAddr> {
     Ok(if round_trip.is_zero() { server } else { proxy::start(server, round_trip)? })
 }

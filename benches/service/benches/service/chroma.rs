@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use stratalog::StreamId;
 use stratalog_bench::engine::Visitor;
 use stratalog_proto::chroma::log_service_client::LogServiceClient;
 use stratalog_proto::chroma::{
@@ -13,8 +14,10 @@ use stratalog_proto::chroma::{
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
-use crate::native::{COLLECTION, Native};
+use crate::native::Native;
 use crate::server::{Client, PAGE_RECORDS, Process};
+
+const COLLECTION: StreamId = StreamId::from_u128(1);
 
 /// All connections share a runtime, as they do in Chroma's frontend.
 static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(Runtime::new);

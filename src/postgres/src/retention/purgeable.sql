@@ -4,8 +4,4 @@
 select id, upto
 from expired join collections using (id)
 where upto > purged_offset
-    and not exists (
-        select from cursors
-        where collection = id and log_offset <= purged_offset and ($1::bytea is null or cursors.name = $1)
-    )
-    and ($1 is not null or not exists (select from missing_cursors(id)))
+    and not exists (select from slowest_cursor(id, purged_offset, $1::bytea) where cursor_offset <= purged_offset)

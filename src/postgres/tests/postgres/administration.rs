@@ -8,8 +8,8 @@ use stratalog::{CompactOptions, ErrorKind, LogOffset, Retention};
 use testkit::wait_until;
 
 use crate::support::{
-    A, B, Transaction, address, collection, connect_with_deadline, create_database, direct_address, open,
-    options, record, record_ids, retry_timeouts, schema, sql,
+    A, B, Transaction, address, collection, connect_with_deadline, create_database, direct_address,
+    on_insert, open, options, record, record_ids, retry_timeouts, schema, sql,
 };
 
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -31,17 +31,6 @@ fn exercise(log: &Ingest) {
     assert_eq!(log.collections().unwrap().len(), 2);
     log.reset().unwrap();
     log.compact(&CompactOptions::new()).unwrap();
-}
-
-/// Makes the server run a PL/pgSQL statement whenever it stores records.
-fn on_insert(schema: &str, statement: &str) {
-    let trigger = format!(
-        "create or replace function {schema}.hook() returns trigger language plpgsql as
-            $$ begin {statement}; return new; end $$;
-        drop trigger if exists hook on {schema}.batches;
-        create trigger hook before insert on {schema}.batches for each row execute function {schema}.hook()"
-    );
-    sql(&address(), &trigger);
 }
 
 /// Creates a log and a role of the same name that may use it. Returns that name and the role's address.

@@ -13,7 +13,7 @@ use stratalog::{Condition, Error as LogError, LogOffset, ProducerId};
 use testkit::{conditional, idempotent};
 
 use crate::support::{
-    address, collection, open, options, record, record_ids, schema, seq_id, sql, subscribe,
+    address, collection, open, options, record, record_ids, schema, seq_id, sql, subscribe, together,
 };
 
 #[test]
@@ -275,6 +275,18 @@ fn write_is_retried_after_an_error_that_ends_the_session() {
         let ingest = options(&schema()).connect(&start_failing_proxy(severity, code)).unwrap();
         ingest.submit_embedding(collection(1), &record(ABANDONED)).unwrap();
         assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(2));
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn group_whose_response_is_lost_is_written_once() {
+    let schema = schema();
+    let ingest = options(&schema).connect(&start_failing_proxy("FATAL", "57P01")).unwrap();
+    let submit = |n| (collection(n), ingest.collection(collection(n)).submit(&[record(ABANDONED)]).unwrap());
+    let pending = together(&schema, &ingest, || [1, 1, 2, 3, 3].map(submit));
+    for ((id, pending), offset) in pending.into_iter().zip([1, 2, 1, 1, 2]) {
+        assert_eq!(pending.wait().unwrap().first_seq_id, seq_id(&ingest, id, offset));
     }
 }
 

@@ -4,13 +4,16 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Instant;
 
-use stratalog::internal::CursorUpdate;
-use stratalog::{LogOffset, Retention, SeqId, Start, SubscribeOptions};
-use testkit::{TIMEOUT, wait_until};
+use stratalog::ingest::Ingest;
+use stratalog::internal::{Advance, CursorUpdate, PageLimits, PageRequest, Save, Saved};
+use stratalog::{LogOffset, ProducerId, Retention, SeqId, Start, StreamId, SubscribeOptions};
+use testkit::{TIMEOUT, idempotent, wait_until};
 
 use crate::daemon::Daemon;
 use crate::servers::PrivateServer;
-use crate::support::{A, B, collection, options, record};
+use crate::support::{A, B, collection, contents, options, record, subscribe, watch_many};
+
+const ROWS_READ: &str = "select sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) from pg_stat_user_tables";
 
 #[derive(Debug)]
 struct Cost {
@@ -158,13 +161,7 @@ fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
     assert_eq!(lagging(), []);
     ingest.close().unwrap();
 
-    // A process reports its statistics when it exits.
-    let rows_read = || {
-        let others = "select count(*) from pg_stat_activity where backend_type = 'client backend'";
-        wait_until("the connections are closed", || server.sql(others) == "1");
-        let sql = "select sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) from pg_stat_user_tables";
-        server.sql(sql).parse::<u64>().unwrap()
-    };
+    let rows_read = || server.statistic(ROWS_READ);
     let before = rows_read();
     let ingest = options("log").connect(&server.address).unwrap();
     for _ in 0..10 {
@@ -174,4 +171,134 @@ fn lagging_cursors_and_attributes_are_found_without_reading_idle_collections() {
     ingest.close().unwrap();
     let rows = rows_read() - before;
     assert!(rows < 5_000, "{rows} rows were read");
+}
+
+/// Appends to a few collections, and makes the calls with which the service and a consumer follow that.
+fn append_and_consume(ingest: &Ingest, sequence: u64) {
+    let admin = ingest.admin();
+    let submit = |n| {
+        let options = idempotent(ProducerId::from_u128(n), sequence);
+        (collection(n), ingest.collection(collection(n)).submit((&[record("a")], &options)).unwrap())
+    };
+    let pending = [1, 2, 3].map(submit);
+    let ends = pending.map(|(id, pending)| (id, pending.wait().unwrap().first_seq_id));
+    let pages = ends.map(|(id, last)| PageRequest {
+        id,
+        after: SeqId(last.0 - 1),
+        limits: PageLimits::SCAN,
+        cursor: Some("c".into()),
+    });
+    for page in admin.read_many(&pages, PageLimits::SCAN).unwrap() {
+        assert_eq!(page.unwrap().records.len(), 1);
+    }
+    let saves = ends.map(|(stream, seq_id)| Save {
+        stream,
+        advance: Some(Advance { cursor: "c".into(), seq_id, generation: 0 }),
+        purge: true,
+    });
+    assert!(admin.save_many(&saves, false).unwrap().iter().all(|saved| matches!(saved, Saved::Done(_))));
+    assert_eq!(admin.peek(A, "c").unwrap().cursor, Some(LogOffset(sequence)));
+    admin.having_attribute(&[A, B], "deleted").unwrap();
+    admin.last_batch(ProducerId::from_u128(1)).unwrap();
+    ingest.collection(A).cursor("c").advance(ends[0].1).unwrap();
+    ingest.collection(A).purge(ends[0].1).unwrap();
+    let new = collection((100 + sequence).into());
+    admin.submit_unless_repeated(new, &[record("a")], 0).unwrap().wait().unwrap();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn plans_for_empty_tables_stay_fast_for_full_ones() {
+    const TENANTS: u64 = 10_000;
+    let server = PrivateServer::start();
+    server.set("autovacuum", "off");
+    // The planner sees no statistics, those of empty tables, or those of a few rows.
+    for (schema, analyzed_before) in [("unknown", 0), ("empty", 1), ("small", 2)] {
+        let before = server.statistic(&format!("select coalesce(({ROWS_READ}), 0)"));
+        // All requests use one connection, which keeps a plan after five calls.
+        let ingest = options(schema).connections(2).connect(&server.address).unwrap();
+        let _polled = subscribe(&ingest, collection(99));
+        for sequence in 1..=10 {
+            if sequence == analyzed_before {
+                server.sql("vacuum analyze");
+            }
+            append_and_consume(&ingest, sequence);
+        }
+        server.sql(&format!(
+            "set search_path = {schema};
+            with tenants as (select gen_random_uuid() as id from generate_series(1, {TENANTS})),
+                a as (insert into collections (id, next_offset, has_records) select id, 2, true from tenants),
+                b as (insert into spans select id, 1, 0, 0, now(), '' from tenants),
+                c as (insert into batches select id, 1, 1, 0, 0, 'x', false from tenants),
+                d as (insert into cursors select id, 'c', 0, 0 from tenants),
+                e as (insert into attributes select id, 'owner', '' from tenants),
+                f as (insert into requests select id, 1, '', 0 from tenants)
+            insert into epochs select id, 1, 0 from tenants"
+        ));
+        (11..=13).for_each(|sequence| append_and_consume(&ingest, sequence));
+        ingest.close().unwrap();
+        let rows = server.statistic(ROWS_READ) - before;
+        assert!(rows < TENANTS, "{schema}: {rows} rows were read");
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn polls_do_not_look_up_idle_collections() {
+    let server = PrivateServer::start();
+    let [reader, writer] = [(); 2].map(|()| options("log").connect(&server.address).unwrap());
+    let delivered = subscribe(&reader, A);
+    let start = Instant::now();
+    watch_many(&reader);
+    // Until there are many subscriptions, each poll looks all of them up.
+    let early_lookups = 120 * (1 + start.elapsed().as_millis() as u64 / 50);
+    for _ in 0..40 {
+        writer.submit_embedding(A, &record("a")).unwrap();
+        delivered.recv_timeout(TIMEOUT).unwrap();
+    }
+    [reader, writer].iter().for_each(|ingest| ingest.close().unwrap());
+    let lookups = server.statistic("select idx_scan from pg_stat_user_tables where relname = 'collections'");
+    assert!(lookups < 1_500 + early_lookups, "{lookups} lookups");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn batches_of_the_service_share_their_lookups() {
+    const BATCHES: usize = 64;
+    let server = counting_server();
+    let ingest = options("log").connect(&server.address).unwrap();
+    let daemon = &Daemon::start(&ingest);
+    let client = stratalog_client::connect(&daemon.url).unwrap();
+    let chromas = collection(100);
+    for id in [A, chromas] {
+        client.submit_embedding(id, &record("")).unwrap();
+    }
+    // Lookups share a query only if they overlap, which they do on a slow server.
+    let history = server.sql("set search_path = log; select current_history()");
+    server.sql(&format!(
+        "create or replace function log.current_history() returns text language sql
+        as $$ select '{history}' from pg_sleep(0.2) $$"
+    ));
+    let count_lookups = |task: &dyn Fn()| {
+        server.sql("select pg_stat_statements_reset()");
+        task();
+        let calls = "select coalesce(sum(calls), 0) from pg_stat_statements where query like '%from peek_collections%'";
+        server.sql(calls).parse::<usize>().unwrap()
+    };
+
+    for (id, max_lookups) in [(StreamId::named("named"), 0), (A, BATCHES / 4), (chromas, BATCHES / 2)] {
+        let submit = |n| client.collection(id).submit(&[record(format!("{n:02}"))]).unwrap();
+        let lookups = count_lookups(&|| {
+            Vec::from_iter((0..BATCHES).map(submit))
+                .into_iter()
+                .for_each(|pending| _ = pending.wait().unwrap());
+        });
+        assert!(lookups <= max_lookups, "{id}: {lookups} lookups");
+        assert!(contents(&ingest, id).is_sorted());
+    }
+    let push = |n: usize| daemon.push(chromas, &n.to_string());
+    let lookups = count_lookups(&|| {
+        thread::scope(|scope| (0..BATCHES).for_each(|n| drop(scope.spawn(move || push(n)))))
+    });
+    assert!(lookups <= BATCHES / 2, "pushes: {lookups} lookups");
 }

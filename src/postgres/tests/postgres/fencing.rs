@@ -8,7 +8,7 @@ use stratalog::{CompactOptions, Error as LogError, LogOffset, StreamId};
 use testkit::{fail_if_full, wait_until};
 
 use crate::daemon::Daemon;
-use crate::support::{A, B, address, direct_address, open, record, record_ids, schema, seq_id, sql};
+use crate::support::{A, B, address, contents, direct_address, open, record, schema, seq_id, sql};
 
 type Write = fn(&Ingest, StreamId) -> Result<()>;
 
@@ -53,14 +53,6 @@ impl<'a> Stall<'a> {
 
 fn append(log: &Ingest, id: StreamId, name: &str) -> Result<()> {
     log.submit_embedding(id, &record(name)).map(drop)
-}
-
-fn contents(log: &Ingest, id: StreamId) -> Vec<String> {
-    record_ids(
-        &log.collection(id)
-            .read_page(log.collection(id).log_offsets().unwrap().start, 100, u64::MAX)
-            .unwrap(),
-    )
 }
 
 /// Cancels writes to `id`, which is stored in `schema`, on one handle, and follows each with a write on

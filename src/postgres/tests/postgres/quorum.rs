@@ -17,7 +17,9 @@ use testkit::{TIMEOUT, idempotent, spawn_with, wait_until, with_timeout};
 use tokio::sync::oneshot;
 
 use crate::servers::{PgBouncer, PrivateServer, Process, ServerDirectory, signal};
-use crate::support::{collection, options, psql, record, schema, seq_id, sql};
+use crate::support::{
+    A, B, Transaction, append_statement, collection, options, psql, record, schema, seq_id, sql,
+};
 
 const STANDBY_NAMES: &str = "ANY 1 (receiver)";
 /// How long to watch for a premature result. This is enough for a commit and one retry.
@@ -117,6 +119,36 @@ fn cancelled_commit_is_not_acknowledged() {
     cluster.thaw_standby();
     assert_eq!(rx.recv_timeout(Duration::from_secs(20)).unwrap().unwrap(), seq_id(&ingest, collection(1), 2));
     assert_eq!(ingest.collection(collection(1)).log_offsets().unwrap().end, LogOffset(3));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn retry_that_skips_every_lock_waits_for_standby() {
+    let cluster = Cluster::start();
+    let address = &cluster.primary.address;
+    let ingest = cluster.connect("log");
+    for id in [A, B] {
+        ingest.submit_embedding(id, &record("before")).unwrap();
+    }
+    ingest.close().unwrap();
+    cluster.freeze_standby();
+    let attempt = || {
+        let address = address.clone();
+        thread::spawn(move || sql(&address, &append_statement("log")))
+    };
+    let first = attempt();
+    cluster.cancel_commit("append");
+    first.join().unwrap();
+
+    let locks = Transaction::begin_at(address, "update log.collections set name = name");
+    let retry = attempt();
+    wait_until("the retry blocks", || {
+        assert!(!retry.is_finished(), "acknowledged an unreplicated write");
+        cluster.count_processes("wait_event = 'SyncRep' and query like '%append%'") == 1
+    });
+    cluster.thaw_standby();
+    assert_eq!(retry.join().unwrap(), "{done,done}");
+    locks.commit();
 }
 
 #[test]

@@ -10,7 +10,7 @@ use testkit::{TIMEOUT, frozen, wait_until};
 use crate::servers::{PrivateServer, Process, ServerDirectory};
 use crate::support::{
     A, B, YEAR_MICROS, address, create_database, direct_address, open, options, psql, record, run, schema,
-    shifted_clock, sql, subscribe,
+    shifted_clock, sql, subscribe, watch_many,
 };
 
 /// Appends to `A`, and returns the last SeqId.
@@ -46,11 +46,15 @@ fn check_restore(url: &str, back_up: impl FnOnce(), restore: impl FnOnce()) {
     let connect = || options("log").connect(url).unwrap();
     let writer = connect();
     let reader = connect();
+    let busy_reader = connect();
+    watch_many(&busy_reader);
     let previous = write(&writer, 50);
     back_up();
     let lost = write(&writer, 50);
-    let idle = subscribe(&reader, A);
-    (1..=100).for_each(|offset| assert_eq!(idle.recv_timeout(TIMEOUT).unwrap().0, offset));
+    let idle = [&reader, &busy_reader].map(|reader| subscribe(reader, A));
+    for rx in &idle {
+        (1..=100).for_each(|offset| assert_eq!(rx.recv_timeout(TIMEOUT).unwrap().0, offset));
+    }
     let [mut behind, mut ahead] =
         [previous, lost].map(|start| reader.collection(A).pull(Start::After(start)).unwrap());
     let history = |log: &Ingest| log.admin().peek(B, "c").unwrap().history.unwrap();
@@ -58,7 +62,9 @@ fn check_restore(url: &str, back_up: impl FnOnce(), restore: impl FnOnce()) {
     assert_eq!(history(&reader), before);
     restore();
 
-    assert_eq!(idle.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    for rx in idle {
+        assert_eq!(rx.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    }
     assert_eq!(divergence(ahead.next_batch(Some(TIMEOUT))), (lost, previous));
     let restarted = connect();
     assert_lost(&restarted, lost, previous);

@@ -1,5 +1,7 @@
 //! Schema versions, schema names and database privileges.
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::time::Duration;
 
 use stratalog::ingest::OperationRecord;
@@ -23,10 +25,14 @@ fn contents(schema: &str) -> String {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn schema_matches_version_1() {
-    let code = include_str!("../../src/schema.sql").lines().filter(|line| !line.trim().starts_with("--"));
+    let directory = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/schema")).unwrap();
+    let paths = BTreeSet::from_iter(directory.map(|entry| entry.unwrap().path()));
+    let files = paths.iter().filter(|path| path.extension().is_some_and(|extension| extension == "sql"));
+    let text: String = files.map(|path| fs::read_to_string(path).unwrap()).collect();
+    let code = text.lines().filter(|line| !line.trim().starts_with("--"));
     let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
     let checksum = crc32fast::hash(words.join(" ").as_bytes());
-    assert_eq!(checksum, 319108054, "a change to schema.sql needs a new version and a migration");
+    assert_eq!(checksum, 319108054, "a change to the schema needs a new version and a migration");
 
     let schema = schema();
     open(&schema).submit_embedding(collection(1), &OperationRecord::delete("a")).unwrap();

@@ -80,6 +80,13 @@ impl PrivateServer {
         sql(&self.address, statement)
     }
 
+    /// Runs a query for one statistic once all clients have left. A process reports its statistics when it exits.
+    pub(crate) fn statistic(&self, query: &str) -> u64 {
+        let clients = "select count(*) from pg_stat_activity where backend_type = 'client backend'";
+        wait_until("the connections are closed", || self.sql(clients) == "1");
+        self.sql(query).parse().unwrap()
+    }
+
     /// Changes a setting and waits for it to take effect.
     pub(crate) fn set(&self, setting: &str, value: &str) {
         self.sql(&format!("alter system set {setting} = '{value}'"));

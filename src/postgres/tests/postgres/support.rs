@@ -112,22 +112,32 @@ pub(crate) fn connect_with_deadline(schema: &str, address: &str, deadline: Durat
 /// A transaction that holds its locks until it is committed.
 pub(crate) struct Transaction {
     psql: Child,
+    address: String,
     pid: String,
 }
 
 impl Transaction {
     pub(crate) fn begin(statement: &str) -> Transaction {
-        let mut psql = psql(&address()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        Transaction::begin_at(&address(), statement)
+    }
+
+    pub(crate) fn begin_at(address: &str, statement: &str) -> Transaction {
+        let mut psql = psql(address).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         writeln!(psql.stdin.as_mut().unwrap(), "begin; {statement}; select pg_backend_pid();").unwrap();
         let mut pid = String::new();
         BufReader::new(psql.stdout.as_mut().unwrap()).read_line(&mut pid).unwrap();
-        Transaction { psql, pid: pid.trim().to_owned() }
+        Transaction { psql, address: address.to_owned(), pid: pid.trim().to_owned() }
+    }
+
+    /// Returns the number of server processes that are waiting for this transaction.
+    pub(crate) fn waiters(&self) -> u32 {
+        let waiters =
+            format!("select count(*) from pg_stat_activity where {} = any(pg_blocking_pids(pid))", self.pid);
+        sql(&self.address, &waiters).parse().unwrap()
     }
 
     pub(crate) fn wait_until_blocking(&self) {
-        let waiters =
-            format!("select count(*) from pg_stat_activity where {} = any(pg_blocking_pids(pid))", self.pid);
-        wait_until("a request blocks", || sql(&address(), &waiters) == "1");
+        wait_until("a request blocks", || self.waiters() == 1);
     }
 
     pub(crate) fn commit(mut self) {
@@ -155,4 +165,54 @@ pub(crate) fn shifted_clock(schema: &str, micros: i64) -> String {
         "create or replace function {schema}.current_unix_micros() returns bigint language sql
         as 'select (extract(epoch from clock_timestamp()) * 1000000)::bigint + {micros}'"
     )
+}
+
+/// Makes the server run a PL/pgSQL statement whenever it stores records.
+pub(crate) fn on_insert(schema: &str, statement: &str) {
+    let trigger = format!(
+        "create or replace function {schema}.hook() returns trigger language plpgsql as
+            $$ begin {statement}; return new; end $$;
+        drop trigger if exists hook on {schema}.batches;
+        create trigger hook before insert on {schema}.batches for each row execute function {schema}.hook()"
+    );
+    sql(&address(), &trigger);
+}
+
+/// Returns the IDs of the first 100 unpurged records of a collection.
+pub(crate) fn contents(log: &Ingest, id: StreamId) -> Vec<String> {
+    record_ids(
+        &log.collection(id)
+            .read_page(log.collection(id).log_offsets().unwrap().start, 100, u64::MAX)
+            .unwrap(),
+    )
+}
+
+/// Keeps a handle with eight connections from sending the batches of `submit` until that returns, so that they form a group.
+pub(crate) fn together<T>(schema: &str, ingest: &Ingest, submit: impl FnOnce() -> T) -> T {
+    let gate = Transaction::begin(&format!("lock table {schema}.epochs"));
+    // Each of these needs its own transaction, and the handle runs at most six at once.
+    let large = [record("large").embedding(vec![0.5; 1 << 18])];
+    let blocked =
+        Vec::from_iter((1..=6).map(|n| ingest.collection(collection(n << 64)).submit(&large).unwrap()));
+    let result = submit();
+    gate.commit();
+    blocked.into_iter().for_each(|pending| _ = pending.wait().unwrap());
+    result
+}
+
+/// Returns one attempt of a request that appends to `A` and `B`, which selects the statuses of the two batches.
+pub(crate) fn append_statement(schema: &str) -> String {
+    format!(
+        "set local search_path = {schema};
+        select statuses from append_batches(
+            '{{{A}, {B}}}', caller_id => '{A}', request => 1, may_wait => false, payload => 'ab',
+            parts => array['({A},,1,1,1,1)', '({B},,2,2,2,2)']::part_input[],
+            inputs => array['(1,1,1,,,,,,)', '(2,1,1,,,,,,)']::batch_input[],
+            slices => array['(1,1,1)', '(2,1,1)']::payload_slice[], known_collection => null, known_seq => 0)"
+    )
+}
+
+/// Subscribes to so many idle collections that the handle's polls ask for the changes.
+pub(crate) fn watch_many(ingest: &Ingest) {
+    (1_000..1_120).for_each(|n| drop(subscribe(ingest, collection(n))));
 }

@@ -13,7 +13,6 @@ use stratalog::{Appended, StreamId};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use tracing::warn;
-use uuid::{Uuid, Version};
 
 use super::markers::View;
 use super::reconcile::Reconciler;
@@ -81,7 +80,7 @@ impl Fences {
     pub(super) async fn prepare_if_chromas(self: &Arc<Self>, id: StreamId) -> RpcResult<Option<View>> {
         let view = self.read(id).await?;
         let is_owned = view.markers.is_owned();
-        if !is_owned && (is_named(id) || self.unregistered.lock().get(&id) == Some(&view.history)) {
+        if !is_owned && self.unregistered.lock().get(&id) == Some(&view.history) {
             return Ok(None);
         }
         match self.prepare_from(view).await? {
@@ -238,9 +237,4 @@ impl Fences {
     async fn read(&self, id: StreamId) -> RpcResult<View> {
         self.state.lookup(move |state| Ok(View::read(&state.ingest, id)?)).await
     }
-}
-
-/// Returns whether an ID was [derived from a name](StreamId::named). Chroma's IDs are random.
-pub(super) fn is_named(id: StreamId) -> bool {
-    Uuid::from_bytes(*id.as_bytes()).get_version() == Some(Version::Sha1)
 }

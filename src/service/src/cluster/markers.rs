@@ -57,6 +57,12 @@ impl Timer {
     }
 }
 
+/// Returns whether an ID was [derived from a name](StreamId::named). Chroma's IDs are random, so such a collection never
+/// becomes Chroma's, and an append to it needs no lookup.
+pub(super) fn is_named(id: StreamId) -> bool {
+    uuid::Uuid::from_bytes(*id.as_bytes()).get_version() == Some(uuid::Version::Sha1)
+}
+
 /// An unbroken series of reports that a collection no longer exists in Chroma.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Deletion {

@@ -29,13 +29,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{Error, PendingAppend, Result};
-use stratalog::{Backlog, ErrorKind, StreamId};
+use stratalog::{Backlog, Error as LogError, ErrorKind, StreamId};
 use tonic::{Code, Status, async_trait};
 
 use self::backoff::Backoff;
 use self::fence::Fences;
 pub(crate) use self::log_service::ChromaService;
-use self::markers::{CHROMA_CURSORS, Markers};
+use self::markers::{CHROMA_CURSORS, Markers, is_named};
 use self::reconcile::Reconciler;
 use self::space::Space;
 use self::sysdb::SysDb;
@@ -95,7 +95,7 @@ impl Cluster {
 impl Hooks for Cluster {
     async fn prepare_append(&self, id: StreamId) -> RpcResult<Option<String>> {
         self.space.make_room().await;
-        if self.state.config.chroma_sysdb.is_none() {
+        if self.state.config.chroma_sysdb.is_none() || is_named(id) {
             return Ok(None);
         }
         match self.fences.prepare_if_chromas(id).await {
@@ -109,7 +109,8 @@ impl Hooks for Cluster {
 
     fn confirm_append(&self, id: StreamId, pending: PendingAppend, history: String) -> PendingAppend {
         let fences = Arc::clone(&self.fences);
-        PendingAppend::new(async move {
+        // A stream awaits its batches one at a time, whereas tasks let their lookups share a query.
+        let task = tokio::spawn(async move {
             let appended = pending.await?;
             match fences.confirm(id, appended, history).await {
                 Ok(()) => Ok(appended),
@@ -118,6 +119,9 @@ impl Hooks for Cluster {
                     Err(Error::Remote { kind: ErrorKind::Conflict, message: status.message().into() })
                 }
             }
+        });
+        PendingAppend::new(async {
+            task.await.map_err(|_| LogError::Internal("the append's task has ended"))?
         })
     }
 

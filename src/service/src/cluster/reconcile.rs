@@ -109,10 +109,13 @@ impl Reconciler {
 
     /// Asks for the position of a collection, and makes the log agree with it.
     ///
-    /// Returns the answer, or `None` if the collection is not registered. Fails with `FAILED_PRECONDITION` if the
-    /// collection must refuse pushes.
+    /// Returns the answer, or `None` if the collection is not registered or [has a name](markers::is_named). Fails with
+    /// `FAILED_PRECONDITION` if the collection must refuse pushes.
     pub(super) async fn check(self: &Arc<Self>, id: StreamId) -> RpcResult<Option<(Progress, Collection)>> {
         let sysdb = self.sysdb()?;
+        if markers::is_named(id) {
+            return Ok(None);
+        }
         for _ in 0..MAX_ATTEMPTS {
             // Chroma registers a compaction before it reports it. Without a restore, the answer is therefore neither
             // behind the state that precedes the question, nor ahead of the state that follows it.

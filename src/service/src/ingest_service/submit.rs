@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream;
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, FuturesOrdered};
 use stratalog::ingest::{Error, PendingAppend, RecordView};
 use stratalog::internal::{AppendOptions, Cancellation};
 use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId, StreamId, StreamName};
@@ -16,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::{Hooks, ResponseStream, parse_collection, shutting_down, to_status};
 use crate::error::{RpcError, RpcResult, internal, invalid_argument, invalid_record};
-use crate::limits::CallResources;
+use crate::limits::{CALL_BYTES, CallResources, Queue, Reservation};
 use crate::messages::Messages;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 use crate::telemetry::metrics::StreamKind;
@@ -25,6 +26,35 @@ use crate::v1::{Producer, SubmitOutcome, SubmitRequest, SubmitResponse, submit_r
 
 /// The number of uncommitted batches per stream at which the service applies backpressure.
 const MAX_IN_FLIGHT: usize = 1_024;
+/// The number of batches per stream that can be waiting for the lookup of their collection.
+const MAX_PREPARING: usize = 64;
+
+/// A batch from a stream that has not been enqueued yet.
+struct Received {
+    request: SubmitRequest,
+    deadline: Option<Instant>,
+    time: Instant,
+    token: Cancellation,
+    memory: Vec<Reservation>,
+}
+
+impl Received {
+    /// Takes over the message that the current call has just read, and its memory.
+    fn new(request: SubmitRequest, token: &Cancellation, room: Reservation) -> Result<Self, Status> {
+        let deadline = deadline(&request)?;
+        let token = token.expiring_at(deadline.map(Instant::into_std));
+        let mut memory = CallResources::current().take_request();
+        memory.push(room);
+        Ok(Received { request, deadline, time: Instant::now(), token, memory })
+    }
+}
+
+/// A collection that is ready for an append.
+struct Prepared {
+    id: StreamId,
+    /// The result of [`Hooks::prepare_append`].
+    history: Option<String>,
+}
 
 /// A batch from a stream that is waiting for its response.
 struct InFlight {
@@ -43,7 +73,8 @@ pub(super) async fn submit(
     let deadline = deadline(&request)?;
     let token = guard.token().expiring_at(deadline.map(Instant::into_std));
     let commit = async {
-        let appended = enqueue(state, hooks, request, &token).await?.await.map_err(append_error)?;
+        let prepared = prepare(state, hooks, &request).await?;
+        let appended = enqueue(state, hooks, prepared, request, &token).await?.await.map_err(append_error)?;
         Ok(to_response(&appended))
     };
     with_deadline(deadline, &token, commit).await?
@@ -99,6 +130,8 @@ impl Responder {
     }
 }
 
+/// Enqueues the batches of a stream in order. While one waits for the lookup of its collection, the next ones are read, so
+/// that their lookups can share a query.
 async fn enqueue_all(
     state: Arc<State>,
     hooks: Arc<dyn Hooks>,
@@ -107,46 +140,95 @@ async fn enqueue_all(
     tx: mpsc::Sender<InFlight>,
 ) -> RpcResult<()> {
     let _gauge = state.metrics.track_stream(StreamKind::Submit);
-    loop {
-        let request = tokio::select! {
-            request = requests.next() => request?,
-            () = tx.closed() => return Ok(()),
-            () = state.shutdown.cancelled() => return Err(shutting_down()),
+    let prepare = async |batch: Received| {
+        let prepared =
+            with_deadline(batch.deadline, &batch.token, prepare(&state, &hooks, &batch.request)).await;
+        (batch, prepared)
+    };
+    let mut preparing = FuturesOrdered::new();
+    let mut end = None;
+    while end.is_none() || !preparing.is_empty() {
+        // The call's own memory covers only one small message.
+        let room = match preparing.len() {
+            0 => Some(Reservation::default()),
+            // A batch must not hold memory while it waits for the client to read earlier responses.
+            count if count < MAX_PREPARING.min(tx.capacity()) => {
+                state.budget.try_reserve(Queue::Writes, CALL_BYTES)
+            }
+            _ => None,
         };
-        let Some(request) = request else { return Ok(()) };
-        let received = Instant::now();
-        let deadline = deadline(&request)?;
-        let token = token.expiring_at(deadline.map(Instant::into_std));
-        let pending = with_deadline(deadline, &token, enqueue(&state, &hooks, request, &token)).await?;
-        CallResources::current().release_request();
-        // The client resends such a batch, so no later one may overtake it.
-        let error = pending.as_ref().err().and_then(status::from_status);
-        let is_unanswered = matches!(error, Some(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }));
-        if tx.send(InFlight { pending, deadline, received }).await.is_err() {
-            return Ok(());
-        } else if is_unanswered && token.epoch().is_some() {
-            return Err(Error::Log(LogError::Cancelled).into());
+        tokio::select! {
+            biased;
+            () = tx.closed() => return Ok(()),
+            () = state.shutdown.cancelled(), if end.is_none() => end = Some(Err(shutting_down())),
+            Some((batch, prepared)) = preparing.next() => {
+                drop(room);
+                let prepared: Result<_, Status> = prepared;
+                enqueue_received(&state, &hooks, batch, prepared?, &tx).await?;
+            }
+            request = requests.next(), if end.is_none() && room.is_some() => {
+                let receive = |request| Received::new(request, &token, room.unwrap_or_default());
+                match request.and_then(|request| request.map(receive).transpose()) {
+                    Ok(Some(batch)) => preparing.push_back(prepare(batch)),
+                    Ok(None) => end = Some(Ok(())),
+                    Err(status) => end = Some(Err(status.into())),
+                }
+            }
         }
     }
+    end.unwrap_or(Ok(()))
+}
+
+/// Enqueues a batch of a stream, and passes it on to the response stream. An error ends the stream.
+async fn enqueue_received(
+    state: &Arc<State>,
+    hooks: &Arc<dyn Hooks>,
+    Received { request, deadline, time, token, memory }: Received,
+    prepared: Result<Prepared, Status>,
+    tx: &mpsc::Sender<InFlight>,
+) -> RpcResult<()> {
+    let enqueue = async { enqueue(state, hooks, prepared?, request, &token).await };
+    let pending = match with_deadline(deadline, &token, enqueue).await {
+        Ok(pending) => pending,
+        Err(status) => {
+            // A blocking task may still hold the request, and keeps the call's resources until it ends.
+            memory.into_iter().for_each(|reservation| CallResources::current().hold_request(reservation));
+            return Err(status.into());
+        }
+    };
+    drop(memory);
+    // The client resends such a batch, so no later one may overtake it.
+    let error = pending.as_ref().err().and_then(status::from_status);
+    let is_unanswered = matches!(error, Some(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }));
+    let is_sent = tx.send(InFlight { pending, deadline, received: time }).await.is_ok();
+    if !is_sent || is_unanswered && token.epoch().is_some() {
+        return Err(Error::Log(LogError::Cancelled).into());
+    }
+    Ok(())
+}
+
+async fn prepare(state: &State, hooks: &Arc<dyn Hooks>, request: &SubmitRequest) -> Result<Prepared, Status> {
+    let id = parse_collection(&request.collection)?;
+    let history = hooks.prepare_append(id).await.map_err(|error| to_status(state, error))?;
+    Ok(Prepared { id, history })
 }
 
 /// Enqueues a batch. Its order relative to later batches is fixed when this returns.
 async fn enqueue(
     state: &Arc<State>,
     hooks: &Arc<dyn Hooks>,
+    Prepared { id, history }: Prepared,
     request: SubmitRequest,
     token: &Cancellation,
 ) -> Result<PendingAppend, Status> {
-    let id = parse_collection(&request.collection)?;
-    let history = hooks.prepare_append(id).await.map_err(|error| to_status(state, error))?;
-    let pending = enqueue_prepared(state, id, request, token).await?;
+    let pending = enqueue_unconfirmed(state, id, request, token).await?;
     Ok(match history {
         Some(history) => hooks.confirm_append(id, pending, history),
         None => pending,
     })
 }
 
-async fn enqueue_prepared(
+async fn enqueue_unconfirmed(
     state: &Arc<State>,
     id: StreamId,
     request: SubmitRequest,
@@ -156,7 +238,7 @@ async fn enqueue_prepared(
     let count = request.records.len() + request.operations.len();
     let _lock = state.push_locks.acquire(id, reads_log).await;
     let to_status = |error| to_status(state, error);
-    if state.ingest.admin().is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {
+    if !reads_log && count <= MAX_INLINE_RECORDS {
         let _admitted = state.admit(token).await.map_err(|error| to_status(error.into()))?;
         match token.scope(|| submit_batch(state, id, &request, true)).map_err(to_status) {
             // Waiting for queue capacity would block this async worker, so retry on the blocking pool.

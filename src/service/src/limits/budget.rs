@@ -1,7 +1,8 @@
 //! The memory budget that all connections share.
 //!
 //! The budget is divided in fixed proportions, so that no kind of call can take the memory of another. Calls
-//! cannot deadlock, because each reserves from a queue only once at a time, and in the order of [`Queue`].
+//! cannot deadlock, because each reserves from a queue only once at a time, and in the order of [`Queue`]. A stream
+//! that reads ahead keeps processing, and so releasing, its earlier messages while it waits.
 
 use std::future::pending;
 use std::time::Duration;

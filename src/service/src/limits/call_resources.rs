@@ -53,6 +53,11 @@ impl CallResources {
         self.0.lock().request.clear();
     }
 
+    /// Takes the memory for the current request, so that the caller can keep it while the next one is read.
+    pub(crate) fn take_request(&self) -> Vec<Reservation> {
+        std::mem::take(&mut self.0.lock().request)
+    }
+
     pub(crate) fn set_slot(&self, slot: Option<OwnedSemaphorePermit>) {
         self.0.lock().slot = slot;
     }

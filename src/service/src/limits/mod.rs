@@ -20,3 +20,6 @@ pub(crate) use self::pool::{Pool, Reservation};
 /// The largest position accepted from a client or from Chroma. Skipping to a position also skips SeqIds, so this limit
 /// prevents their exhaustion.
 pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
+
+/// The memory for a call's headers, tasks and initial buffers.
+pub(crate) const CALL_BYTES: u64 = 32 << 10;

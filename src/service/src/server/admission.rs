@@ -17,14 +17,14 @@ use tokio::time;
 use tonic::Status;
 use tracing::warn;
 
-use super::methods::{CALL_BYTES, Method, Methods};
+use super::methods::{Method, Methods};
 use super::peers::{CallGuard, Peer, Peers};
 use super::request_body::RequestBody;
 use super::response_body::ResponseBody;
 use crate::auth::{Credentials, Role};
 use crate::error::internal;
 use crate::ingest_service::check_last_append;
-use crate::limits::{Budget, CALL, CallResources, Reservation};
+use crate::limits::{Budget, CALL, CALL_BYTES, CallResources, Reservation};
 use crate::state::State;
 use crate::throttle::Throttle;
 

@@ -14,8 +14,6 @@ use crate::config::Limits;
 use crate::error::internal;
 use crate::limits::{DecodeCost, Quota};
 
-/// The memory for a call's headers, tasks and initial buffers.
-pub(super) const CALL_BYTES: u64 = 32 << 10;
 /// Health and reflection requests contain only a name.
 const MAX_NAME_REQUEST_BYTES: u64 = 1 << 10;
 /// The concurrency of each method whose memory use depends on the log, and so cannot be reserved in advance.
@@ -94,7 +92,7 @@ impl Methods {
 pub(super) struct Method {
     /// The role that the method requires. Health checks have none, because they need no token.
     pub(super) role: Option<Role>,
-    /// The source of each call's [`CALL_BYTES`].
+    /// The source of each call's [`CALL_BYTES`](crate::limits::CALL_BYTES).
     pub(super) quota: Quota,
     /// Indicates whether tonic provides the handler.
     pub(super) is_builtin: bool,

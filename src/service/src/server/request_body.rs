@@ -13,8 +13,7 @@ use tonic::{Code, Status};
 
 use super::PROGRESS_BYTES;
 use super::admission::Call;
-use super::methods::CALL_BYTES;
-use crate::limits::{Queue, Quota, Reservation, Undecodable};
+use crate::limits::{CALL_BYTES, Queue, Quota, Reservation, Undecodable};
 use crate::messages::{HEADER_BYTES, RawBody, malformed};
 
 /// A call's overhead includes this much for a message, and as much again for processing it. Most requests are
@@ -51,7 +50,7 @@ impl RequestBody {
     }
 
     async fn next_in_stream(mut self) -> Result<Option<(Bytes, Self)>, Status> {
-        // The handler asks for a message only when it has finished with the previous one.
+        // The handler asks for a message only when it has finished with the previous one, or has taken its memory.
         self.call.resources.release_request();
         self.window = None;
         let has_more = tokio::select! {

@@ -13,9 +13,8 @@ use tonic::Status;
 
 use super::PROGRESS_BYTES;
 use super::admission::Call;
-use super::methods::CALL_BYTES;
 use super::peers::UnsentGuard;
-use crate::limits::{Queue, Quota, Reservation};
+use crate::limits::{CALL_BYTES, Queue, Quota, Reservation};
 use crate::messages::RawBody;
 use crate::telemetry::metrics::GaugeGuard;
 

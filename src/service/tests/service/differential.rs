@@ -156,9 +156,13 @@ impl<'a> Call<'a> {
         let index = rng.usize(..2);
         let [(server, ingest), (peer, _)] = [index, index + 1].map(|index| &replicas[index % replicas.len()]);
         // The set of collections shifts over time, so that there are always unused ones to fork into.
-        let [name, target] = [3, 5].map(|count| format!("collection {}", step / 30 + rng.usize(..count)));
-        let id = StreamId::named(&name);
-        let target = StreamId::named(&target);
+        let numbers = [3, 5].map(|count| step / 30 + rng.usize(..count));
+        let name = format!("collection {}", numbers[0]);
+        // Chroma's API refuses writes to a collection that has a name.
+        let [id, target] = numbers.map(|number| match number % 3 {
+            0 => StreamId::named(&format!("collection {number}")),
+            _ => StreamId::from_u128(number as u128),
+        });
         let chroma = server.client.clone();
         let ingest = ingest.clone();
         let observer = &deployment.observer;

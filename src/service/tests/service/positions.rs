@@ -501,6 +501,20 @@ async fn only_the_first_append_to_an_unknown_id_needs_the_system_database() {
     service.shutdown().await;
 }
 
+/// Native appends to such a collection are not fenced.
+#[tokio::test(flavor = "multi_thread")]
+async fn collection_with_a_name_never_becomes_chromas() {
+    let chroma = Chroma::start();
+    let mut service = serve(&TestLog::new(), &chroma).await;
+    let id = StreamId::named("notes").to_string();
+    chroma.collections.lock().entry(id.clone()).or_default();
+    assert_rejected(service.push(&id, 1).await, Code::InvalidArgument, "derived from a name");
+    let request = ScoutLogsRequest { collection_id: id, ..Default::default() };
+    service.client.scout_logs(request).await.unwrap();
+    assert!(service.ingest.collection("notes").attributes().unwrap().is_empty());
+    service.shutdown().await;
+}
+
 /// Repeats a call until it returns `true`. Each attempt is cancelled before a slow system database can answer.
 async fn retry_impatiently(mut call: impl AsyncFnMut() -> bool) {
     for _ in 0..30 {

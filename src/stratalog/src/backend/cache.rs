@@ -93,7 +93,9 @@ impl StatusCache {
         self.state.lock().invalidations += 1;
     }
 
-    pub(super) fn invalidations(&self) -> u64 {
+    /// Returns a number that grows whenever an entry is rewound or the cache is invalidated.
+    #[must_use]
+    pub fn invalidations(&self) -> u64 {
         self.state.lock().invalidations
     }
 

@@ -27,7 +27,7 @@ pub struct IngestAdmin<'a>(pub(super) &'a Ingest);
 impl IngestAdmin<'_> {
     /// Returns whether status and cursor queries are served from memory, so that async code can call them.
     ///
-    /// If so, [`Collection::submit`](super::Collection::submit) does not block either, provided
+    /// On every backend, async code can call [`Collection::submit`](super::Collection::submit), provided
     /// that it uses [`fail_if_full`](crate::Batch::fail_if_full) and no [`NoneWritten`](crate::Condition::NoneWritten).
     #[must_use]
     pub fn is_nonblocking(&self) -> bool {

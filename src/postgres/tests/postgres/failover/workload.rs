@@ -15,8 +15,10 @@ use testkit::idempotent;
 use super::cluster::Cluster;
 use crate::support::{collection, record, subscribe};
 
-const WRITERS: u64 = 8;
-const COLLECTIONS: u64 = 2;
+const WRITERS: u64 = 32;
+const COLLECTIONS: u64 = 200;
+/// The number of collections that receive half of all batches, so that the handles compete for their locks.
+const BUSY_COLLECTIONS: u64 = 2;
 const BATCH_SIZE: u64 = 10;
 
 /// An acknowledged batch: its writer, sequence number and first log offset.
@@ -41,13 +43,13 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    /// Starts eight writers, four subscribers and a consumer of all collections, split across two handles.
+    /// Starts the writers, four subscribers and a consumer of all collections, split across two handles.
     pub(super) fn start(cluster: &Cluster) -> Workload {
         let ingests: Vec<_> = (0..2).map(|_| cluster.connect("log", Duration::from_secs(30))).collect();
         let flags = Arc::new(Flags::default());
         let acks = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
         let start_subscriber = |n: usize| {
-            let id = n as u64 % COLLECTIONS;
+            let id = n as u64 % BUSY_COLLECTIONS;
             (id, subscribe(&ingests[n / 2], collection(id.into())))
         };
         let mut subscribers: Vec<_> = (0..4).map(start_subscriber).collect();
@@ -104,7 +106,7 @@ impl Workload {
         let stored: Vec<Vec<String>> = (0..COLLECTIONS).map(|n| read_ids(&self.ingests[0], n)).collect();
         for (writer, sequence, first) in &acked {
             let actual =
-                &stored[(writer % COLLECTIONS) as usize][*first as usize - 1..][..BATCH_SIZE as usize];
+                &stored[tenant(*writer, *sequence) as usize][*first as usize - 1..][..BATCH_SIZE as usize];
             let expected: Vec<_> = (0..BATCH_SIZE).map(|k| format!("{writer} {sequence} {k}")).collect();
             assert_eq!(actual, expected, "acknowledged batch at log offset {first}");
         }
@@ -127,6 +129,11 @@ impl Workload {
     }
 }
 
+/// Returns the number of the collection that receives a batch.
+fn tenant(writer: u64, sequence: u64) -> u64 {
+    (7 * writer + sequence / 2) % if sequence.is_multiple_of(2) { BUSY_COLLECTIONS } else { COLLECTIONS }
+}
+
 /// Writes batches until stopped, retrying each one until it is acknowledged.
 fn write(ingest: &Ingest, writer: u64, flags: &Flags, acks: &Mutex<(Instant, Duration)>) -> Vec<Ack> {
     let mut acked = Vec::new();
@@ -134,7 +141,7 @@ fn write(ingest: &Ingest, writer: u64, flags: &Flags, acks: &Mutex<(Instant, Dur
         let batch: Vec<_> = (0..BATCH_SIZE).map(|k| record(format!("{writer} {sequence} {k}"))).collect();
         let options = idempotent(ProducerId::from_u128(writer.into()), sequence);
         let appended = loop {
-            match ingest.collection(collection((writer % COLLECTIONS).into())).append((&batch, &options)) {
+            match ingest.collection(collection(tenant(writer, sequence).into())).append((&batch, &options)) {
                 Ok(appended) => break appended,
                 Err(error) => println!("writer {writer}: {error}"),
             }

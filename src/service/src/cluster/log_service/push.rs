@@ -13,8 +13,7 @@ use crate::chroma::{
     Cmek, ForkLogsRequest, ForkLogsResponse, OperationRecord, PushLogsCondition, PushLogsRequest,
     PushLogsResponse,
 };
-use crate::cluster::fence::is_named;
-use crate::cluster::markers::View;
+use crate::cluster::markers::{View, is_named};
 use crate::cluster::{Cluster, status};
 use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
@@ -53,6 +52,7 @@ pub(super) async fn push(cluster: &Arc<Cluster>, request: PushLogsRequest) -> Rp
 
 /// Returns the state of a collection, once it is ready for writes.
 async fn prepare(cluster: &Cluster, id: StreamId) -> RpcResult<View> {
+    check_not_named(id)?;
     cluster.backoff.lock().note_served(id);
     let result = cluster.fences.prepare(id).await;
     if let Err(RpcError::Backend(error)) = &result {
@@ -95,12 +95,7 @@ fn submit(cluster: &Cluster, view: &View, request: PushLogsRequest) -> RpcResult
 pub(super) async fn fork(cluster: &Arc<Cluster>, request: ForkLogsRequest) -> RpcResult<ForkLogsResponse> {
     let source = parse_collection(&request.source_collection_id)?;
     let target = parse_collection(&request.target_collection_id)?;
-    // The system database does not know the target yet, so it cannot confirm that the ID is Chroma's.
-    if is_named(target) {
-        return Err(invalid_argument(format!(
-            "the fork's ID {target} is derived from a name; use a random UUID"
-        )));
-    }
+    check_not_named(target)?;
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
     // The fork must start no later than the current position. A failure matters only if the source is unchecked.
@@ -147,6 +142,13 @@ fn admit(cluster: &Cluster, view: &View) -> RpcResult<()> {
 fn push_error(state: &State, error: &Error) -> RpcError {
     state.shut_down_if_fatal(error);
     status::from_push_error(error).into()
+}
+
+fn check_not_named(id: StreamId) -> RpcResult<()> {
+    if is_named(id) {
+        return Err(invalid_argument(format!("the ID {id} is derived from a name; use a random UUID")));
+    }
+    Ok(())
 }
 
 fn check_no_cmek(key: Option<&Cmek>) -> RpcResult<()> {

@@ -1,4 +1,8 @@
 //! Creation of a log's tables and functions.
+//!
+//! A plan that the server has made for an empty table must stay fast when the table is full. Sessions therefore discourage
+//! sequential scans, and a statement looks up each entry of a list in a subquery, which cannot become a join. The functions
+//! that receive lists force generic plans, because the server would otherwise plan again for the length of each list.
 
 use std::time::Duration;
 
@@ -11,9 +15,22 @@ use crate::database::Database;
 use crate::failure::{Failure, invalid};
 use crate::query::{Query, params};
 use crate::session::{ConnectConfig, Session};
+use crate::version::VERSION;
 
-pub(crate) const VERSION: i32 = 1;
-const SCHEMA: &str = include_str!("schema.sql");
+/// The files in the order of their dependencies. Any change to them requires a new [`VERSION`].
+const SCHEMA: &str = concat!(
+    include_str!("tables.sql"),
+    include_str!("clock.sql"),
+    include_str!("positions.sql"),
+    include_str!("requests.sql"),
+    include_str!("collections.sql"),
+    include_str!("read.sql"),
+    include_str!("append.sql"),
+    include_str!("cursors.sql"),
+    include_str!("purge.sql"),
+    include_str!("save.sql"),
+    include_str!("checks.sql"),
+);
 
 /// PostgreSQL silently truncates longer identifiers, which would make two logs share a schema.
 const MAX_IDENTIFIER_BYTES: usize = 63;
@@ -42,17 +59,6 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     Err(invalid(format!("invalid schema name: {problem}")))
 }
 
-/// Checks the version of a log that is already open.
-pub(crate) fn check_version(found: i32) -> Result<(), Failure> {
-    if found == VERSION {
-        return Ok(());
-    }
-    let message = format!(
-        "the log has schema version {found}, but this process uses version {VERSION}; upgrade and restart it"
-    );
-    Err(Failure::Fatal(Error::Remote { kind: stratalog::ErrorKind::Reopen, message }))
-}
-
 /// Creates the log unless it exists, and waits until it is durable.
 pub(crate) async fn install(database: &Database, timeout: Duration) -> Result<()> {
     let deadline = Instant::now() + timeout;
@@ -79,7 +85,7 @@ pub(crate) async fn install(database: &Database, timeout: Duration) -> Result<()
                 );
                 return Err(Error::Remote { kind: error.kind(), message });
             }
-            Err(Failure::Transient(reason) | Failure::Indeterminate(reason))
+            Err(Failure::Transient(reason) | Failure::Overdue(reason) | Failure::Indeterminate(reason))
                 if Instant::now() + RETRY_INTERVAL > deadline =>
             {
                 let address = database.address().to_owned();

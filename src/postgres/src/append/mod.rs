@@ -1,0 +1,238 @@
+//! The append queue, which implements group commit.
+//!
+//! One transaction writes a *group*, which has a *part* for each of many collections. A collection has at most one part
+//! in flight per handle, which keeps its batches in submission order.
+//!
+//! No collection may hold up the others. A group therefore skips those that are locked, which then wait alone, and a group
+//! that fails without writing anything is split until the failure affects only its cause.
+
+mod batch;
+mod statement;
+mod waiting;
+
+use std::mem;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use stratalog::ingest::{CollectionStatus, Error, Result};
+use stratalog::internal::Cancellation;
+use stratalog::{Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task;
+use tokio::time::{self, Instant};
+
+use self::batch::Part;
+pub(crate) use self::batch::QueuedBatch;
+use self::waiting::Waiting;
+use crate::pipeline::{Pipeline, Turn};
+use crate::query::{Outcome, Response};
+use crate::store::Store;
+
+/// The bounds of the interval at which a locked collection is tried again, if it gets no connection on which to wait.
+const MIN_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The outcome of each batch, with the SeqId of its log offset.
+type Outcomes = Vec<(Outcome, SeqId)>;
+
+/// Commits the batches of one handle.
+pub(crate) struct AppendQueue {
+    store: Arc<Store>,
+    pipeline: Pipeline,
+    state: Mutex<State>,
+}
+
+struct State {
+    waiting: Waiting,
+    is_dispatching: bool,
+}
+
+impl AppendQueue {
+    /// Creates a queue. `size_limit` is the smallest size limit of any retention policy.
+    pub(crate) fn new(store: Arc<Store>, size_limit: Option<u64>) -> Self {
+        AppendQueue {
+            pipeline: Pipeline::new(store.database.pool.capacity.div_ceil(2)),
+            state: Mutex::new(State { waiting: Waiting::new(size_limit), is_dispatching: false }),
+            store,
+        }
+    }
+
+    /// Returns the collection of the newest batch that `producer` has in flight.
+    pub(crate) fn collection_of(&self, producer: ProducerId) -> Option<StreamId> {
+        self.state.lock().waiting.collection_of(producer)
+    }
+
+    pub(crate) fn submit(self: &Arc<Self>, id: StreamId, batch: QueuedBatch) {
+        self.update(|waiting| waiting.push(id, batch));
+    }
+
+    /// Changes the waiting batches, and makes sure that those which are ready get sent.
+    fn update(self: &Arc<Self>, change: impl FnOnce(&mut Waiting)) {
+        let mut state = self.state.lock();
+        change(&mut state.waiting);
+        if state.waiting.has_ready() && !mem::replace(&mut state.is_dispatching, true) {
+            drop(state);
+            self.store.runtime.spawn(Arc::clone(self).dispatch());
+        }
+    }
+
+    /// Starts a transaction whenever the previous one has ended, was full or is taking long, until no batch is ready.
+    async fn dispatch(self: Arc<Self>) {
+        loop {
+            let (turn, progress) = self.pipeline.next_turn().await;
+            let Some((group, is_full)) = self.next_group() else { return };
+            self.spawn_commit(group, Some(turn));
+            if !is_full {
+                progress.wait().await;
+            }
+        }
+    }
+
+    /// Takes the next group, and also returns whether any collection did not fit. `None` ends the dispatch.
+    fn next_group(&self) -> Option<(Vec<Part>, bool)> {
+        let mut state = self.state.lock();
+        let group = state.waiting.take_group();
+        state.is_dispatching = !group.is_empty();
+        state.is_dispatching.then(|| (group, state.waiting.has_ready()))
+    }
+
+    fn spawn_commit(self: &Arc<Self>, group: Vec<Part>, mut turn: Option<Turn>) {
+        // A single collection holds up no other, so it need not be skipped before it waits for its lock.
+        let permit = match group.len() {
+            1 => Arc::clone(&self.store.lock_waits).try_acquire_owned().ok(),
+            _ => None,
+        };
+        if let (Some(turn), Some(_)) = (&mut turn, &permit) {
+            turn.make_room();
+        }
+        self.store.runtime.spawn(Arc::clone(self).commit(group, turn, permit));
+    }
+
+    /// Writes a group, and completes the batches that need not be sent again. With a permit from [`Store::lock_waits`],
+    /// the transaction waits for the lock of its only collection.
+    async fn commit(
+        self: Arc<Self>,
+        mut group: Vec<Part>,
+        turn: Option<Turn>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) {
+        let deadline = group.iter().map(Part::deadline).min().unwrap_or_else(Instant::now);
+        let known = *self.store.last_append.lock();
+        // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
+        // a cancelled batch, so a delayed first attempt could still write that batch.
+        let query = |caller, number| statement::query(&group, permit.is_some(), caller, number, known);
+        let response = self.store.database.call_idempotent(query, deadline).await;
+        drop(permit);
+        let may_have_committed = matches!(response, Ok(_) | Err(Error::OutcomeUnknown { .. }));
+        if !may_have_committed && group.len() > 1 && Instant::now() < deadline {
+            self.spawn_commit(group.split_off(group.len() / 2), None);
+            self.spawn_commit(group, None);
+            return;
+        }
+        let mut finished = Vec::new();
+        match response.and_then(|response| self.decode(&response, known)) {
+            Ok(outcomes) => {
+                let mut remaining = outcomes.into_iter();
+                for part in group {
+                    let outcomes: Outcomes = remaining.by_ref().take(part.batches.len()).collect();
+                    if let [(Outcome::Locked, _), ..] = outcomes[..] {
+                        self.spawn_lock_wait(part);
+                    } else {
+                        self.publish(part.id, &outcomes);
+                        finished.push((part, Ok(outcomes)));
+                    }
+                }
+            }
+            Err(error) => finished.extend(group.into_iter().map(|part| (part, Err(error.clone())))),
+        }
+        self.finish(finished, turn);
+    }
+
+    /// Lets a part that was skipped wait for its lock alone. If many are doing so, it joins a later group instead, to leave
+    /// connections for other work.
+    fn spawn_lock_wait(self: &Arc<Self>, part: Part) {
+        let queue = Arc::clone(self);
+        let age = part.batches.first().map_or(Duration::ZERO, |batch| batch.queued_at.elapsed());
+        let next_poll = Instant::now() + age.clamp(MIN_LOCK_POLL_INTERVAL, MAX_LOCK_POLL_INTERVAL);
+        self.store.runtime.spawn(async move {
+            let permit = Arc::clone(&queue.store.lock_waits).acquire_owned();
+            match time::timeout_at(next_poll.min(part.deadline()), permit).await {
+                _ if part.deadline() <= Instant::now() => {
+                    let address = queue.store.database.address().to_owned();
+                    let reason = format!("another transaction keeps collection {} locked", part.id);
+                    queue.finish(vec![(part, Err(Error::Unreachable { address, reason }))], None);
+                }
+                Ok(permit) => queue.commit(vec![part], None, permit.ok()).await,
+                Err(_) => queue.update(|waiting| waiting.put_back(part)),
+            }
+        });
+    }
+
+    /// Decodes the response to an append that followed the record `known`.
+    fn decode(&self, response: &Response, known: (StreamId, SeqId)) -> Result<Outcomes> {
+        let outcomes = response.outcomes()?;
+        if let [(Outcome::RecordsLost(previous), _)] = outcomes[..] {
+            // The loss is reported once, because a service must go on to serve its other clients.
+            *self.store.last_append.lock() = (known.0, SeqId(previous));
+            return Err(LogError::Diverged { seq_id: known.1, previous: SeqId(previous) }.into());
+        }
+        Ok(outcomes)
+    }
+
+    /// Caches the result of an append to one collection.
+    fn publish(&self, id: StreamId, outcomes: &[(Outcome, SeqId)]) {
+        // This commit was replicated, so all earlier records have been replicated too.
+        let ends = outcomes.iter().filter_map(|(outcome, seq_id)| match outcome {
+            Outcome::Done(first, count) | Outcome::Repeated(first, count) => {
+                Some((SeqId(seq_id.0 + count - 1), LogOffset(first + count - 1)))
+            }
+            _ => None,
+        });
+        if let Some((seq_id, offset)) = ends.max() {
+            // A repeated batch has its original position, which may precede the known one in any collection.
+            let is_new = outcomes.iter().any(|(outcome, _)| matches!(outcome, Outcome::Done(..)));
+            let mut known = self.store.last_append.lock();
+            if is_new || known.1 == SeqId(0) || known.0 == id && known.1 < seq_id {
+                *known = (id, seq_id);
+            }
+            drop(known);
+            self.store.publish(id, &CollectionStatus::ending_at(seq_id, offset));
+        }
+    }
+
+    /// Lets the next batches of the parts' collections proceed, and hands out the results.
+    fn finish(self: &Arc<Self>, parts: Vec<(Part, Result<Outcomes>)>, turn: Option<Turn>) {
+        for (part, result) in &parts {
+            if let Err(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }) = result {
+                // A client of the service resends these batches, so its later ones must not overtake them.
+                let tokens = part.batches.iter().map(|batch| &batch.cancellation);
+                tokens.filter(|token| token.epoch().is_some()).for_each(Cancellation::cancel);
+            }
+        }
+        // The next group starts first, because a waker may block on another batch.
+        self.update(|waiting| parts.iter().for_each(|(part, _)| waiting.finish(part)));
+        drop(turn);
+        task::block_in_place(|| complete(parts));
+    }
+}
+
+fn complete(parts: Vec<(Part, Result<Outcomes>)>) {
+    // Release every permit first, because a waker may close the log, which waits for all permits.
+    let mut results = Vec::new();
+    for (part, outcomes) in parts {
+        for (index, batch) in part.batches.into_iter().enumerate() {
+            let result = match &outcomes {
+                Ok(outcomes) => batch.result(part.id, outcomes.get(index).copied()),
+                Err(error) => Err(error.clone()),
+            };
+            batch.permit.finish(result.as_ref().err());
+            results.push((batch.tx, result));
+        }
+    }
+    for (tx, result) in results {
+        // A panicking waker must not prevent the remaining batches from completing.
+        let _ = catch_unwind(AssertUnwindSafe(|| tx.send(result)));
+    }
+}

@@ -1,0 +1,18 @@
+//! The version of the schema.
+
+use stratalog::ingest::Error;
+
+use crate::failure::Failure;
+
+pub(crate) const VERSION: i32 = 1;
+
+/// Checks the version of a log that is already open.
+pub(crate) fn check_version(found: i32) -> Result<(), Failure> {
+    if found == VERSION {
+        return Ok(());
+    }
+    let message = format!(
+        "the log has schema version {found}, but this process uses version {VERSION}; upgrade and restart it"
+    );
+    Err(Failure::Fatal(Error::Remote { kind: stratalog::ErrorKind::Reopen, message }))
+}
