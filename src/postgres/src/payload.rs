@@ -26,9 +26,8 @@ pub(crate) fn encode(batch: &Batch) -> Vec<u8> {
 }
 
 /// Splits encoded records into rows of about `target_size` bytes. Returns each row's size and record count.
-pub(crate) fn split_rows(mut bytes: &[u8], target_size: usize) -> (Vec<i32>, Vec<i32>) {
-    let mut sizes = Vec::new();
-    let mut counts = Vec::new();
+pub(crate) fn split_rows(mut bytes: &[u8], target_size: usize) -> Vec<(usize, usize)> {
+    let mut rows = Vec::new();
     let mut size = 0;
     let mut count = 0;
     while let Some(length) = bytes.get(..LENGTH_BYTES) {
@@ -36,12 +35,11 @@ pub(crate) fn split_rows(mut bytes: &[u8], target_size: usize) -> (Vec<i32>, Vec
         bytes = bytes.get(len..).unwrap_or_default();
         (size, count) = (size + len, count + 1);
         if size >= target_size || bytes.is_empty() {
-            sizes.push(size as i32);
-            counts.push(count);
+            rows.push((size, count));
             (size, count) = (0, 0);
         }
     }
-    (sizes, counts)
+    rows
 }
 
 fn checksum(length: &[u8], record: &[u8]) -> u32 {
@@ -94,8 +92,8 @@ mod tests {
     #[test]
     fn rows_split_at_record_boundaries() {
         let bytes = encode(&batch(&[&[1; 50], &[2; 50], &[3; 500], &[4; 10]]));
-        assert_eq!(split_rows(&bytes, 100), (vec![116, 508, 18], vec![2, 1, 1]));
-        assert_eq!(split_rows(&bytes, 1 << 20), (vec![bytes.len() as i32], vec![4]));
+        assert_eq!(split_rows(&bytes, 100), [(116, 2), (508, 1), (18, 1)]);
+        assert_eq!(split_rows(&bytes, 1 << 20), [(bytes.len(), 4)]);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::Parser;
 
-use crate::queue::{LogQueue, PAUSE, PRODUCERS, Queue, RedisQueue, Sink, produce};
+use crate::queue::{LogQueue, PRODUCERS, Queue, RedisQueue, Sink, produce};
 use crate::support::median;
 
 /// The number of tenants and the round trip in milliseconds.
@@ -32,6 +32,8 @@ const NETWORK_CASES: [(usize, u64); 3] = [(10_000, 2), (1_000, 20), (1, 20)];
 const DURATION: Duration = Duration::from_secs(3);
 /// The interval between the records whose delay is measured.
 const PERIOD: Duration = Duration::from_millis(1);
+/// The time that a consumer gets to save the cursors of its start.
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// Measure a remote consumer of many tenants.
 #[derive(Parser)]

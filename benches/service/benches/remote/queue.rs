@@ -19,8 +19,6 @@ use crate::support::{self, Replica};
 /// The number of threads that append.
 pub(crate) const PRODUCERS: usize = 16;
 pub(crate) const RECORD_BYTES: usize = 1536;
-/// The time that a consumer gets to save the cursors of its start.
-pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
 /// Returns the time in seconds. Each record carries the time of its append.
 fn now() -> f64 {

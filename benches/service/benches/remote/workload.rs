@@ -10,8 +10,11 @@ use stratalog_proto::chroma::{OperationRecord, PushLogsRequest, Vector};
 use tokio::runtime::Runtime;
 
 use crate::outbox;
-use crate::queue::{PAUSE, RECORD_BYTES, Sink, delayed, produce, record};
+use crate::queue::{RECORD_BYTES, Sink, delayed, produce, record};
 use crate::support::{self, Replica, median};
+
+/// The time that a consumer gets to save the cursors of its start. Its polls can be a second apart until then.
+const PAUSE: Duration = Duration::from_secs(2);
 
 /// The way in which records reach the database.
 #[derive(Clone, Copy, PartialEq)]
@@ -111,8 +114,9 @@ impl Workload {
     }
 
     fn measure(&self, runtime: &Runtime, location: &str, duration: Duration) -> Result<Vec<f64>> {
-        let start_replica =
-            || runtime.block_on(async { Replica::start(location, support::start_sysdb().unwrap()).await });
+        let has_chroma = matches!(self.route, Route::ServiceById | Route::PushLogs);
+        let sysdb = runtime.block_on(async { has_chroma.then(support::start_sysdb).transpose() })?;
+        let start_replica = || runtime.block_on(Replica::start(location, sysdb));
         let first = (self.route != Route::Direct).then(start_replica);
         let second = (self.consumer == Some(Consumer::SecondReplica)).then(start_replica);
         let connect = |replica: Option<&Replica>| match replica {

@@ -41,14 +41,14 @@ pub(crate) fn median(mut samples: Vec<f64>) -> f64 {
 /// In a process that [`Replica::start`] has started, serves the log until standard input is closed, and exits.
 pub(crate) fn serve_if_replica() {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let [flag, location, sysdb] = &arguments[..] else { return };
+    let [flag, location, sysdb @ ..] = &arguments[..] else { return };
     if flag != "--replica" {
         return;
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut config = Config::default();
     config.listen.set_port(0);
-    (config.status_listen, config.chroma_sysdb) = (Some(config.listen), Some(sysdb.clone()));
+    (config.status_listen, config.chroma_sysdb) = (Some(config.listen), sysdb.first().cloned());
     config.directory = location.into();
     config.backend = location.starts_with("postgres").then(|| location.clone().into());
     let server = runtime.block_on(Server::bind(open(location), config)).unwrap();
@@ -72,10 +72,11 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) async fn start(location: &str, sysdb: SocketAddr) -> Replica {
+    pub(crate) async fn start(location: &str, sysdb: impl Into<Option<SocketAddr>>) -> Replica {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
-            .args(["--replica", location, &sysdb.to_string()])
+            .args(["--replica", location])
+            .args(sysdb.into().map(|address| address.to_string()))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();

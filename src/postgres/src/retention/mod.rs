@@ -34,15 +34,14 @@ const EXPIRED_BY_TIME: &str = concat!(include_str!("expired_by_time.sql"), inclu
 const EXPIRED_BY_TIMESTAMP: &str =
     concat!(include_str!("expired_by_timestamp.sql"), include_str!("purgeable.sql"));
 const EXPIRED_BY_SIZE: &str = concat!(include_str!("expired_by_size.sql"), include_str!("purgeable.sql"));
-const PURGE: &str = "select * from report(null, purge_expired($1, $2, $3, $4, $5))";
-/// Creates the log-wide cursors that the collections $1 lack, at their purge points.
-const CREATE_MISSING_CURSORS: &str = "
-    select count(move_cursor(id, cursor_name, cursor_generation, purged_offset))
-    from (select * from collections, missing_cursors(id) where id = any($1) order by id) missing";
+const PURGE: &str = "select * from report(null, purge_expired($1, $2, $3, $4, $5, $6))";
 const TOTALS: &str = "
     select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_log_micros), 0) as newest_log_micros
     from collections where has_records";
 const SIZE_CUTOFF: &str = "select size_cutoff($1)";
+
+/// A collection, and the log offset of its last expired record.
+type Point = (Uuid, i64);
 
 /// A retention policy and its scope.
 #[derive(Clone, Copy)]
@@ -108,27 +107,44 @@ impl Policy {
     /// Purges the records that `query` finds and deletes their rows. Returns the number of records.
     async fn purge(&self, store: &Store, query: Query) -> Result<u64> {
         let rows = find_expired(store, query).await?;
+        let decode = |row| Ok((get(row, "id")?, get(row, "upto")?));
+        let points: Vec<Point> = rows.iter().map(decode).collect::<Result<_>>()?;
         let mut count = 0;
-        for rows in rows.chunks(PURGES_PER_COMMIT) {
-            let points = rows.iter().map(|row| Ok((get::<Uuid>(row, "id")?, get::<i64>(row, "upto")?)));
-            let (ids, offsets): (Vec<_>, Vec<_>) = points.collect::<Result<_>>()?;
-            if self.past_cursors {
-                // A cursor that its consumer creates later would start after these records, and hide their loss.
-                let query = Query::write(CREATE_MISSING_CURSORS, params![ids.clone()]);
-                store.database.call(&query, store.deadline()).await?;
-            }
-            let purge = |caller, number| {
-                let params = params![ids.clone(), caller, number, offsets, self.only_cursor()];
-                Query::write(PURGE, params)
-            };
-            let response = store.database.call_idempotent(purge, store.deadline()).await?;
-            let (Outcome::Done(_, records), _) = response.outcome()? else {
-                return Err(decode_error("a record count"));
-            };
+        let mut locked = Vec::new();
+        for points in points.chunks(PURGES_PER_COMMIT) {
+            let (records, skipped) = self.purge_list(store, points, false).await?;
             count += records;
-            store.reclaim(ids).await?;
+            locked.extend(skipped);
+        }
+        // A list that waited for one collection would keep the others locked meanwhile.
+        for point in locked {
+            count += self.purge_list(store, &[point], true).await?.0;
         }
         Ok(count)
+    }
+
+    /// Purges in one transaction, and deletes the rows. Returns the number of records, and the points that were skipped.
+    async fn purge_list(&self, store: &Store, points: &[Point], may_wait: bool) -> Result<(u64, Vec<Point>)> {
+        let (ids, offsets): (Vec<_>, Vec<_>) = points.iter().copied().unzip();
+        let query = |caller, number| {
+            Query::write(PURGE, params![ids, caller, number, offsets, self.only_cursor(), may_wait])
+        };
+        let outcomes = store.database.call_idempotent(query, store.deadline()).await?.outcomes()?;
+        let mut count = 0;
+        let mut purged = Vec::new();
+        let mut skipped = Vec::new();
+        for (&(id, upto), (outcome, _)) in points.iter().zip(outcomes) {
+            match outcome {
+                Outcome::Done(_, records) => {
+                    count += records;
+                    purged.push(id);
+                }
+                Outcome::Locked => skipped.push((id, upto)),
+                _ => return Err(decode_error("a record count")),
+            }
+        }
+        store.reclaim(purged).await?;
+        Ok((count, skipped))
     }
 }
 

@@ -11,22 +11,22 @@ create type batch_input as (
     start int,
     size int,
     record_count int,
-    -- The log offset at which the batch must start, if any.
-    required_offset bigint,
     -- If set, the batch is skipped if it equals the newest records and none of them predates this time.
     repeat_since bigint,
-    -- These two are null unless the batch has a producer, and the remaining fields count only then.
+    -- These two are null unless the batch has a producer, and the next two count only then.
     producer uuid,
     sequence bigint,
     checksum bigint,
-    input_position bigint
+    input_position bigint,
+    -- The log offset at which the batch must start, if any.
+    required_offset bigint
 );
 
 -- One part of an append.
 create type part_input as (
     id uuid,
-    -- The name to store if the collection has none.
-    name bytea,
+    -- The name to store if the collection has none, in hexadecimal.
+    hex_name text,
     -- The part's ranges in the request's `inputs` and `slices`.
     first_batch int,
     last_batch int,
@@ -177,7 +177,7 @@ begin
     state.newest_unix_micros := greatest(state.newest_unix_micros + 1, current_unix_micros());
     state.newest_log_micros := log_micros;
     state.stored_bytes := state.stored_bytes + decided.size;
-    state.name := coalesce(state.name, part.name);
+    state.name := coalesce(state.name, decode(part.hex_name, 'hex'));
     state.settled_cursor := '';
     return state;
 end $$;
@@ -247,9 +247,9 @@ begin
     select collection, first_offset, (records).record_count, unix_micros, log_micros,
         substr(payload, (records).start, (records).size), is_group
     from unnest(new_rows);
-    perform store_collections(changed);
     -- 'locked' is stored like any result. A delayed attempt would otherwise write batches that were sent again.
-    perform store_requests(producers || request_entry(caller_id, request, results, micros), first_sequences || request);
+    perform store_collections(changed),
+        store_requests(producers || request_entry(caller_id, request, results, micros), first_sequences || request);
     return report_list(newest, results);
 end $$;
 
@@ -264,7 +264,9 @@ create function append_batches(
 ) returns response language plpgsql set plan_cache_mode = force_generic_plan set enable_bitmapscan = off as $$
 declare
     states collections[] := lock_collections(targets, may_wait);
-    kept_seq bigint := previous_seq_at(known_collection, known_seq);
+    -- The condition only saves the lookup.
+    kept_seq bigint := case when (states[1].id, states[1].newest_seq) = (known_collection, known_seq) then known_seq
+        else previous_seq_at(known_collection, known_seq) end;
     results outcome[];
 begin
     if kept_seq < known_seq then

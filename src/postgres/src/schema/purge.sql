@@ -25,7 +25,7 @@ begin
 end $$;
 
 -- Purges each of the distinct and locked `targets` up to its entry in `offsets`, but not past its `slowest_cursor`.
--- Without either limit, nothing is purged.
+-- Without either limit, nothing is purged. A null target stands for a collection that could not be locked.
 --
 -- A purge of up to `max_deleted` records also deletes their rows. Each outcome has the purge point, and the number of
 -- newly purged records whose rows are left to `delete_purged_batches`.
@@ -48,6 +48,10 @@ begin
         order by i
     loop
         state := loaded.collections;
+        if state.id is null then
+            results := results || make_outcome('locked');
+            continue;
+        end if;
         record_count := greatest(least(coalesce(loaded.upto, 0), state.next_offset - 1) - state.purged_offset, 0);
         if record_count between 1 and max_deleted then
             unneeded := lock_purged_rows(state.id, state.purged_offset, state.purged_offset + record_count);
@@ -85,20 +89,23 @@ begin
     end if;
 end $$;
 
--- Calls `purge_collections` for a retention policy. Returns the number of records purged.
+-- Calls `purge_collections` for a retention policy. The outcome is 'locked' for each collection that was skipped.
 create function purge_expired(
-    targets uuid[], caller_id uuid, request bigint, offsets bigint[], only_cursor bytea
+    targets uuid[], caller_id uuid, request bigint, offsets bigint[], only_cursor bytea, may_wait boolean
 ) returns outcome[] language plpgsql as $$
 declare
-    results outcome[];
+    states collections[] := lock_collections(targets, may_wait);
+    results outcome[] := load_results(caller_id, request);
 begin
-    perform from collections where id = any(targets) order by id for no key update;
-    results := load_results(caller_id, request);
     if results is not null then
         return results;
     end if;
-    select result('done', number => coalesce(sum(number), 0)::bigint) into results
-    from unnest(purge_collections(targets, offsets, only_cursor, max_deleted => 0));
+    if only_cursor is not null then
+        -- A cursor that its consumer creates later would start after these records, and hide their loss.
+        perform move_cursor(id, cursor_name, cursor_generation, purged_offset)
+        from unnest(states), missing_cursors(id) where id is not null;
+    end if;
+    results := purge_collections(array(select id from unnest(states)), offsets, only_cursor, max_deleted => 0);
     return store_results(caller_id, request, results);
 end $$;
 

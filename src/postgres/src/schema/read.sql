@@ -118,7 +118,7 @@ end $$;
 -- subtransactions, so those must not update `collections`.
 create function changed_collections(
     old_snapshot pg_snapshot, old_server text, out snapshot pg_snapshot, out server text, out changed uuid[]
-) language plpgsql stable as $$
+) language plpgsql stable set plan_cache_mode = force_generic_plan as $$
 declare
     -- Rows have only the low 32 bits of a transaction ID, which `age` compares correctly across a wraparound. The ID
     -- in an old, frozen row can seem recent for a moment, which merely lists that row.

@@ -95,8 +95,7 @@ end $$;
 
 -- Stores the latest request of several callers. `first_numbers` has the lowest number that this transaction has
 -- executed for each, and the function fails if another transaction has executed that too.
-create function store_requests(entries requests[], first_numbers bigint[]) returns void language plpgsql
-set plan_cache_mode = force_generic_plan as $$
+create function store_requests(entries requests[], first_numbers bigint[]) returns void language plpgsql as $$
 declare
     stored int;
 begin
@@ -119,7 +118,8 @@ returns requests language sql stable as $$
 $$;
 
 -- Stores and returns the results of a request.
-create function store_results(caller_id uuid, request bigint, results outcome[]) returns outcome[] language plpgsql as $$
+create function store_results(caller_id uuid, request bigint, results outcome[])
+returns outcome[] language plpgsql set plan_cache_mode = force_generic_plan as $$
 begin
     perform store_requests(array[request_entry(caller_id, request, results, current_log_micros())], array[request]);
     return results;

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use stratalog::ingest::{Error, Ingest, PendingAppend};
 use stratalog::internal::{Cancellation, Epoch};
 use stratalog::{
-    Condition, Error as LogError, ErrorKind, LogOffset, ProducerId, Start, StreamId, SubscribeOptions,
+    Condition, Error as LogError, ErrorKind, LogOffset, ProducerId, Retention, Start, StreamId,
+    SubscribeOptions,
 };
-use testkit::{TIMEOUT, conditional, idempotent, wait_until, with_timeout};
+use testkit::{TIMEOUT, conditional, idempotent, spawn_with, wait_until, with_timeout};
 
 use crate::servers::PrivateServer;
 use crate::support::{
@@ -104,6 +105,22 @@ fn locked_and_forked_collections_do_not_stall_the_others() {
     assert_appended_at(locked, 2);
     assert_appended_at(later, 3);
     assert_appended_at(vec![target], 2);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn retention_waits_for_a_locked_collection_alone() {
+    let schema = schema();
+    let ingest = options(&schema).deadline(None).connect(&address()).unwrap();
+    assert_appended_at(submit_all(&ingest, 1..3), 1);
+    let lock = Transaction::begin(&format!("update {schema}.collections set name = name where id = '{B}'"));
+    let everything = Retention::new().max_age(Duration::from_micros(1));
+    let retention = spawn_with(&ingest, move |ingest| ingest.apply_retention(&everything));
+    lock.wait_until_blocking();
+    assert!(contents(&ingest, A).is_empty());
+    assert_appended_at(vec![submit(&ingest, A)], 2);
+    lock.commit();
+    assert_eq!(retention.join().unwrap().unwrap(), 2);
 }
 
 #[test]

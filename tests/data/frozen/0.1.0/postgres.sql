@@ -29,14 +29,15 @@ CREATE SCHEMA stratalog;
 --
 
 CREATE TYPE stratalog.batch_input AS (
+	start integer,
 	size integer,
 	record_count integer,
-	required_offset bigint,
 	repeat_since bigint,
 	producer uuid,
 	sequence bigint,
 	checksum bigint,
-	input_position bigint
+	input_position bigint,
+	required_offset bigint
 );
 
 
@@ -75,6 +76,104 @@ CREATE TYPE stratalog.outcome AS (
 
 
 --
+-- Name: payload_slice; Type: TYPE; Schema: stratalog; Owner: -
+--
+
+CREATE TYPE stratalog.payload_slice AS (
+	start integer,
+	size integer,
+	record_count integer
+);
+
+
+SET default_tablespace = '';
+
+SET default_table_access_method = heap;
+
+--
+-- Name: requests; Type: TABLE; Schema: stratalog; Owner: -
+--
+
+CREATE TABLE stratalog.requests (
+    caller uuid NOT NULL,
+    number bigint NOT NULL,
+    results text NOT NULL,
+    log_micros bigint NOT NULL,
+    collection uuid,
+    checksum bigint,
+    input_position bigint
+)
+WITH (fillfactor='50');
+
+
+--
+-- Name: decision; Type: TYPE; Schema: stratalog; Owner: -
+--
+
+CREATE TYPE stratalog.decision AS (
+	results stratalog.outcome[],
+	accepted stratalog.payload_slice[],
+	record_count integer,
+	size integer,
+	producers stratalog.requests[],
+	first_sequences bigint[]
+);
+
+
+--
+-- Name: new_row; Type: TYPE; Schema: stratalog; Owner: -
+--
+
+CREATE TYPE stratalog.new_row AS (
+	collection uuid,
+	first_offset bigint,
+	unix_micros bigint,
+	log_micros bigint,
+	records stratalog.payload_slice,
+	is_group boolean
+);
+
+
+--
+-- Name: part_input; Type: TYPE; Schema: stratalog; Owner: -
+--
+
+CREATE TYPE stratalog.part_input AS (
+	id uuid,
+	hex_name text,
+	first_batch integer,
+	last_batch integer,
+	first_slice integer,
+	last_slice integer
+);
+
+
+--
+-- Name: response; Type: TYPE; Schema: stratalog; Owner: -
+--
+
+CREATE TYPE stratalog.response AS (
+	statuses text[],
+	log_offsets bigint[],
+	numbers bigint[],
+	seq_ids bigint[]
+);
+
+
+--
+-- Name: save_input; Type: TYPE; Schema: stratalog; Owner: -
+--
+
+CREATE TYPE stratalog.save_input AS (
+	target uuid,
+	cursor_name bytea,
+	expected bigint,
+	seq bigint,
+	purge boolean
+);
+
+
+--
 -- Name: advance_cursor(uuid, uuid, bigint, bytea, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -86,10 +185,70 @@ declare
     results outcome[] := load_results(caller_id, request);
 begin
     if results is not null then
-        perform lock_collection(target);
         return results;
     end if;
     return store_results(caller_id, request, move_cursor(target, cursor_name, expected, upto));
+end $$;
+
+
+--
+-- Name: spans; Type: TABLE; Schema: stratalog; Owner: -
+--
+
+CREATE TABLE stratalog.spans (
+    collection uuid NOT NULL,
+    base_seq bigint NOT NULL,
+    base_offset bigint NOT NULL,
+    previous_seq bigint NOT NULL,
+    server_start timestamp with time zone NOT NULL,
+    origin text NOT NULL
+);
+
+
+--
+-- Name: advance_cursors(stratalog.save_input[], boolean[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.advance_cursors(saves stratalog.save_input[], has_locks boolean[], OUT newest stratalog.spans[], OUT results stratalog.outcome[]) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+declare
+    save record;
+    state collections;
+    stored cursors;
+    item outcome;
+    moved cursors[];
+    unsettled uuid[];
+begin
+    for save in
+        select *, (select collections from collections where id = target), (select span from newest_span(target)),
+            (select cursors from cursors where collection = target and name = cursor_name)
+        from unnest(saves) with ordinality
+    loop
+        state := save.collections;
+        stored := save.cursors;
+        if not has_locks[save.ordinality] then
+            item := make_outcome('locked');
+        elsif save.cursor_name is null then
+            item := make_outcome('done', state.purged_offset);
+        elsif previous_seq_in(state, save.span, save.seq) < save.seq then
+            item := make_outcome('diverged', number => previous_seq_at(state.id, save.seq));
+        else
+            item := check_move(state, stored, save.expected, known_offset_in(save.span, save.seq), is_forward => true);
+            if item.status = 'done' then
+                moved := moved || row(state.id, save.cursor_name, item.log_offset, save.expected)::cursors;
+                if stored.name is null and state.settled_cursor = save.cursor_name then
+                    unsettled := unsettled || state.id;
+                end if;
+                item := make_outcome(
+                    case when stored.log_offset = item.log_offset then 'repeated'::status else 'done' end,
+                    state.purged_offset);
+            end if;
+        end if;
+        newest := newest || save.span;
+        results := results || item;
+    end loop;
+    perform store_cursors(moved, unsettled);
 end $$;
 
 
@@ -99,7 +258,6 @@ end $$;
 
 CREATE FUNCTION stratalog.after_batches(micros bigint) RETURNS bigint
     LANGUAGE plpgsql
-    SET enable_seqscan TO 'off'
     AS $$
 begin
     return (select coalesce(max(log_micros) + 1, micros) from batches where log_micros >= micros);
@@ -118,103 +276,125 @@ $$;
 
 
 --
--- Name: append_batches(uuid, uuid, bigint, bytea, stratalog.batch_input[], integer[], integer[], uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: append_batches(uuid[], uuid, bigint, boolean, bytea, stratalog.part_input[], stratalog.batch_input[], stratalog.payload_slice[], uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.append_batches(target uuid, caller_id uuid, request bigint, payload bytea, inputs stratalog.batch_input[], row_sizes integer[], row_counts integer[], known_collection uuid, known_seq bigint) RETURNS stratalog.outcome[]
+CREATE FUNCTION stratalog.append_batches(targets uuid[], caller_id uuid, request bigint, may_wait boolean, payload bytea, parts stratalog.part_input[], inputs stratalog.batch_input[], slices stratalog.payload_slice[], known_collection uuid, known_seq bigint) RETURNS stratalog.response
     LANGUAGE plpgsql
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_bitmapscan TO 'off'
     AS $$
 declare
-    state collections := lock_collection(target);
-    span record;
-    batch_micros bigint := greatest(state.newest_unix_micros + 1, current_unix_micros());
-    batch_log_micros bigint := after_batches(current_log_micros());
-    end_offset bigint := state.next_offset;
+    states collections[] := lock_collections(targets, may_wait);
+    -- The condition only saves the lookup.
+    kept_seq bigint := case when (states[1].id, states[1].newest_seq) = (known_collection, known_seq) then known_seq
+        else previous_seq_at(known_collection, known_seq) end;
     results outcome[];
-    batch_results outcome[];
-    input batch_input;
-    -- The indexes of the accepted batches.
-    accepted int[] := '{}';
-    batch bytea;
-    -- The byte positions in `payload` at which the current batch and the last accepted batch end.
-    batch_end int := 0;
-    accepted_end int;
-    accepted_size int;
-    overlap int;
-    suffix bytea;
-    row_offset bigint := state.next_offset;
-    row_start int := 1;
 begin
-    select * into span from open_span(target);
-    -- The first condition only saves the lookup.
-    if (known_collection = target and known_seq between span.base_seq and state.newest_seq) is not true
-        and previous_seq_at(known_collection, known_seq) < known_seq
-    then
-        return result('records_lost', number => previous_seq_at(known_collection, known_seq));
+    if kept_seq < known_seq then
+        -- A deposed primary does not know its successor's SeqIds.
+        perform require_standby();
+        return report(null, result('records_lost', number => kept_seq));
     end if;
     results := load_results(caller_id, request);
-    if results is not null then
-        return results;
+    if results is null then
+        return execute_append(states, caller_id, request, payload, parts, inputs, slices);
     end if;
-    foreach input in array inputs loop
-        batch_end := batch_end + input.size;
-        batch_results := case when input.producer is not null then check_sequence(state, input) end;
-        if batch_results is null and input.required_offset <> end_offset then
-            batch_results := result('offset_mismatch', end_offset);
-        end if;
-        if batch_results is null and input.repeat_since is not null then
-            -- Comparing with the end of the previous batch alone rules out nearly all new batches.
-            if accepted_end is null then
-                select substr(records, greatest(1, 1 + octet_length(records) - input.size)) into suffix
-                from batches where collection = target order by first_offset desc limit 1;
-            else
-                overlap := least(input.size, accepted_size);
-                suffix := substr(payload, 1 + accepted_end - overlap, overlap);
-            end if;
-            batch := substr(payload, 1 + batch_end - input.size, input.size);
-            if suffix = substr(batch, 1 + input.size - length(suffix)) and ends_with(
-                state, select_batches(payload, inputs, accepted), (end_offset - state.next_offset)::int,
-                batch, end_offset - input.record_count, input.repeat_since
-            ) then
-                batch_results := result('repeated', end_offset - input.record_count, input.record_count);
-            end if;
-        end if;
-        if batch_results is null then
-            batch_results := result('done', end_offset, input.record_count);
-            if input.producer is not null then
-                perform store_results(
-                    input.producer, input.sequence, batch_results, target, input.checksum, input.input_position);
-            end if;
-            accepted := accepted || coalesce(cardinality(results), 0) + 1;
-            accepted_end := batch_end;
-            accepted_size := input.size;
-            end_offset := end_offset + input.record_count;
-        end if;
-        results := results || batch_results[1];
+    return report_list(array(
+        select (select span from newest_span(id)) from unnest(parts), generate_series(first_batch, last_batch) i order by i
+    ), results);
+end $$;
+
+
+--
+-- Name: collections; Type: TABLE; Schema: stratalog; Owner: -
+--
+
+CREATE TABLE stratalog.collections (
+    id uuid NOT NULL,
+    next_offset bigint DEFAULT 1 NOT NULL,
+    newest_seq bigint DEFAULT 0 NOT NULL,
+    purged_offset bigint DEFAULT 0 NOT NULL,
+    deleted_offset bigint DEFAULT 0 NOT NULL,
+    newest_unix_micros bigint DEFAULT 0 NOT NULL,
+    newest_log_micros bigint DEFAULT 0 NOT NULL,
+    has_records boolean DEFAULT false NOT NULL,
+    fork_offset bigint,
+    name bytea,
+    stored_bytes bigint DEFAULT 0 NOT NULL,
+    cursor_generation bigint DEFAULT 0 NOT NULL,
+    settled_cursor bytea DEFAULT '\x'::bytea NOT NULL
+)
+WITH (fillfactor='50');
+
+
+--
+-- Name: appended_rows(stratalog.collections, stratalog.part_input, stratalog.decision, stratalog.payload_slice[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.appended_rows(state stratalog.collections, part stratalog.part_input, decided stratalog.decision, slices stratalog.payload_slice[]) RETURNS stratalog.new_row[]
+    LANGUAGE plpgsql IMMUTABLE
+    AS $$
+declare
+    records payload_slice;
+    first_offset bigint := state.next_offset - decided.record_count;
+    new_rows new_row[];
+begin
+    foreach records in array case when cardinality(decided.accepted) = cardinality(decided.results)
+        then slices[part.first_slice : part.last_slice] else decided.accepted end
+    loop
+        new_rows := new_rows || row(state.id, first_offset, state.newest_unix_micros, state.newest_log_micros, records,
+            cardinality(decided.accepted) > 1)::new_row;
+        first_offset := first_offset + records.record_count;
     end loop;
-    if cardinality(accepted) > 0 then
-        if cardinality(accepted) < cardinality(inputs) then
-            -- Remove the rejected and duplicate batches, and store the rest as one row.
-            payload := select_batches(payload, inputs, accepted);
-            row_sizes := array[length(payload)];
-            row_counts := array[end_offset - state.next_offset];
-        end if;
-        for i in 1 .. cardinality(row_sizes) loop
-            insert into batches values (target, row_offset, row_counts[i], batch_micros, batch_log_micros,
-                substr(payload, row_start, row_sizes[i]), cardinality(accepted) > 1);
-            row_offset := row_offset + row_counts[i];
-            row_start := row_start + row_sizes[i];
-        end loop;
-        if span is null then
-            state.newest_seq := start_span(state, state.next_offset - 1);
-        end if;
-        update collections
-        set next_offset = end_offset, newest_unix_micros = batch_micros, newest_log_micros = batch_log_micros,
-            has_records = true, newest_seq = state.newest_seq + (end_offset - next_offset),
-            stored_bytes = stored_bytes + length(payload), settled_cursor = ''
-        where id = target;
+    return new_rows;
+end $$;
+
+
+--
+-- Name: appended_state(stratalog.collections, stratalog.spans, stratalog.part_input, stratalog.decision, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.appended_state(state stratalog.collections, newest stratalog.spans, part stratalog.part_input, decided stratalog.decision, log_micros bigint) RETURNS stratalog.collections
+    LANGUAGE plpgsql
+    AS $$
+begin
+    state.next_offset := state.next_offset + decided.record_count;
+    state.newest_seq := newest.base_seq + (state.next_offset - 1 - newest.base_offset);
+    state.newest_unix_micros := greatest(state.newest_unix_micros + 1, current_unix_micros());
+    state.newest_log_micros := log_micros;
+    state.stored_bytes := state.stored_bytes + decided.size;
+    state.name := coalesce(state.name, decode(part.hex_name, 'hex'));
+    state.settled_cursor := '';
+    return state;
+end $$;
+
+
+--
+-- Name: changed_collections(pg_snapshot, text); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.changed_collections(old_snapshot pg_snapshot, old_server text, OUT snapshot pg_snapshot, OUT server text, OUT changed uuid[]) RETURNS record
+    LANGUAGE plpgsql STABLE
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+declare
+    -- Rows have only the low 32 bits of a transaction ID, which `age` compares correctly across a wraparound. The ID
+    -- in an old, frozen row can seem recent for a moment, which merely lists that row.
+    oldest_age int := age(pg_snapshot_xmin(old_snapshot)::xid);
+    newest_age int := age(pg_snapshot_xmax(old_snapshot)::xid);
+    running xid[] := array(select pg_snapshot_xip(old_snapshot)::xid);
+begin
+    snapshot := pg_current_snapshot();
+    -- A recovery from the crash of one process keeps the history, but can reuse the IDs of aborted transactions.
+    server := concat_ws(' ', current_history(), pg_last_wal_replay_lsn());
+    if server = old_server
+        and pg_snapshot_xmax(snapshot)::text::numeric - pg_snapshot_xmin(old_snapshot)::text::numeric < 2 ^ 30
+    then
+        changed := array(
+            select id from collections
+            where age(xmin) between 0 and oldest_age and (age(xmin) <= newest_age or xmin = any(running)));
     end if;
-    return store_results(caller_id, request, results);
 end $$;
 
 
@@ -248,56 +428,37 @@ begin
 end $$;
 
 
-SET default_tablespace = '';
-
-SET default_table_access_method = heap;
-
 --
--- Name: collections; Type: TABLE; Schema: stratalog; Owner: -
+-- Name: cursors; Type: TABLE; Schema: stratalog; Owner: -
 --
 
-CREATE TABLE stratalog.collections (
-    id uuid NOT NULL,
-    next_offset bigint DEFAULT 1 NOT NULL,
-    newest_seq bigint DEFAULT 0 NOT NULL,
-    purged_offset bigint DEFAULT 0 NOT NULL,
-    deleted_offset bigint DEFAULT 0 NOT NULL,
-    newest_unix_micros bigint DEFAULT 0 NOT NULL,
-    newest_log_micros bigint DEFAULT 0 NOT NULL,
-    has_records boolean DEFAULT false NOT NULL,
-    fork_offset bigint,
-    name bytea,
-    stored_bytes bigint DEFAULT 0 NOT NULL,
-    cursor_generation bigint DEFAULT 0 NOT NULL,
-    settled_cursor bytea DEFAULT '\x'::bytea NOT NULL
+CREATE TABLE stratalog.cursors (
+    collection uuid NOT NULL,
+    name bytea NOT NULL,
+    log_offset bigint NOT NULL,
+    generation bigint NOT NULL
 )
 WITH (fillfactor='50');
 
 
 --
--- Name: check_sequence(stratalog.collections, stratalog.batch_input); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: check_move(stratalog.collections, stratalog.cursors, bigint, bigint, boolean); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.check_sequence(state stratalog.collections, input stratalog.batch_input) RETURNS stratalog.outcome[]
-    LANGUAGE plpgsql
+CREATE FUNCTION stratalog.check_move(state stratalog.collections, stored stratalog.cursors, expected bigint, upto bigint, is_forward boolean) RETURNS stratalog.outcome
+    LANGUAGE plpgsql STABLE
     AS $$
-declare
-    previous requests;
-    original outcome;
 begin
-    select * into previous from requests where caller = input.producer;
-    if coalesce(previous.number, 0) + 1 = input.sequence then
-        return null;
-    elsif previous.number is distinct from input.sequence then
-        return result('out_of_sequence', number => coalesce(previous.number, 0));
+    if coalesce(stored.generation, state.cursor_generation) <> expected then
+        return make_outcome('cursor_reset');
+    elsif stored.log_offset is null and not is_forward then
+        return make_outcome('cursor_not_found');
+    elsif is_forward and upto < stored.log_offset or not is_forward and upto > stored.log_offset then
+        return make_outcome('blocked_by_cursor', stored.log_offset);
+    elsif stored.log_offset is distinct from upto and upto < state.purged_offset then
+        return purged_outcome(state);
     end if;
-    original := (previous.results::outcome[])[1];
-    if (previous.collection, previous.checksum) is distinct from (state.id, input.checksum)
-        or original.log_offset <= state.deleted_offset
-    then
-        return result('sequence_reused');
-    end if;
-    return result('repeated', original.log_offset, original.number);
+    return make_outcome('done', upto, expected);
 end $$;
 
 
@@ -335,8 +496,11 @@ declare
     id uuid := gen_random_uuid();
 begin
     begin
-        perform append_batches(id, id, 1, repeat('x', size)::bytea,
-            array[row(size, 1, null, null, null, null, null, null)::batch_input], array[size], '{1}', null, 0);
+        perform append_batches(
+            array[id], id, 1, may_wait => true, payload => repeat('x', size)::bytea,
+            parts => array[row(id, null, 1, 1, 1, 1)::part_input],
+            inputs => array[row(1, size, 1, null, null, null, null, null, null)::batch_input],
+            slices => array[row(1, size, 1)::payload_slice], known_collection => null, known_seq => 0);
         perform advance_cursor(id, id, 2, 'check', 0, 0);
         perform set_attribute(id, id, 3, 'check', '', 1);
         perform check_epochs(array[id], '{1}');
@@ -387,7 +551,7 @@ begin
     )
     select array_agg(id) into moved_ids from moved;
     -- The purge point takes one SeqId, however many log offsets were skipped.
-    update collections set newest_seq = start_span(collections, purged_offset - 1) + 1
+    update collections set newest_seq = (start_span(collections, purged_offset - 1)).base_seq + 1
     where id = any(moved_ids) and purged_offset > 0;
     update cursors set log_offset = (select purged_offset from collections where id = collection)
     where collection = any(moved_ids);
@@ -397,6 +561,18 @@ begin
     where cursor_name is not null and not has_records
     on conflict do nothing;
     return array(select id from collections where id = any(targets) and has_records);
+end $$;
+
+
+--
+-- Name: current_history(); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.current_history() RETURNS text
+    LANGUAGE plpgsql STABLE
+    AS $$
+begin
+    return (select extract(epoch from pg_postmaster_start_time()) || ' ' || row_origin(xmin) from metadata);
 end $$;
 
 
@@ -420,6 +596,68 @@ CREATE FUNCTION stratalog.current_unix_micros() RETURNS bigint
     AS $$
     select (extract(epoch from clock_timestamp()) * 1000000)::bigint
 $$;
+
+
+--
+-- Name: decide_batch(stratalog.collections, stratalog.payload_slice[], bigint, stratalog.batch_input, stratalog.requests, bytea); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.decide_batch(state stratalog.collections, accepted stratalog.payload_slice[], end_offset bigint, input stratalog.batch_input, previous stratalog.requests, payload bytea) RETURNS stratalog.outcome
+    LANGUAGE plpgsql
+    AS $$
+begin
+    if state.id is null then
+        return make_outcome('locked');
+    elsif input.sequence <> coalesce(previous.number, 0) + 1 then
+        return unexpected_sequence(state, input, previous);
+    elsif input.required_offset <> end_offset then
+        return make_outcome('offset_mismatch', end_offset);
+    elsif input.repeat_since is not null and repeats_newest(state, accepted, input, payload) then
+        return make_outcome('repeated', end_offset - input.record_count, input.record_count);
+    end if;
+    return make_outcome('done', end_offset, input.record_count);
+end $$;
+
+
+--
+-- Name: decide_part(stratalog.collections, stratalog.part_input, stratalog.batch_input[], stratalog.requests[], bytea, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.decide_part(state stratalog.collections, part stratalog.part_input, inputs stratalog.batch_input[], latest stratalog.requests[], payload bytea, log_micros bigint) RETURNS stratalog.decision
+    LANGUAGE plpgsql
+    AS $$
+declare
+    input batch_input;
+    item outcome;
+    results outcome[];
+    accepted payload_slice[];
+    end_offset bigint := state.next_offset;
+    size int := 0;
+    -- These have an entry for each producer that has an accepted batch.
+    producer_ids uuid[];
+    producers requests[];
+    first_sequences bigint[];
+begin
+    for i in part.first_batch .. part.last_batch loop
+        input := inputs[i];
+        item := decide_batch(state, accepted, end_offset, input,
+            coalesce(producers[array_position(producer_ids, input.producer)], latest[i]), payload);
+        results := results || item;
+        continue when item.status <> 'done';
+        accepted := accepted || row(input.start, input.size, input.record_count)::payload_slice;
+        end_offset := end_offset + input.record_count;
+        size := size + input.size;
+        if input.producer is not null then
+            if array_position(producer_ids, input.producer) is null then
+                producer_ids := producer_ids || input.producer;
+                first_sequences := first_sequences || input.sequence;
+            end if;
+            producers[array_position(producer_ids, input.producer)] := row(input.producer, input.sequence,
+                array[item]::text, log_micros, state.id, input.checksum, input.input_position)::requests;
+        end if;
+    end loop;
+    return row(results, accepted, end_offset - state.next_offset, size, producers, first_sequences)::decision;
+end $$;
 
 
 --
@@ -560,18 +798,76 @@ end $$;
 
 
 --
+-- Name: execute_append(stratalog.collections[], uuid, bigint, bytea, stratalog.part_input[], stratalog.batch_input[], stratalog.payload_slice[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.execute_append(states stratalog.collections[], caller_id uuid, request bigint, payload bytea, parts stratalog.part_input[], inputs stratalog.batch_input[], slices stratalog.payload_slice[]) RETURNS stratalog.response
+    LANGUAGE plpgsql
+    AS $$
+declare
+    micros bigint := after_batches(current_log_micros());
+    latest requests[] := array(select (select requests from requests where caller = producer) from unnest(inputs));
+    loaded record;
+    part part_input;
+    state collections;
+    decided decision;
+    results outcome[];
+    newest spans[];
+    changed collections[];
+    new_rows new_row[];
+    producers requests[];
+    first_sequences bigint[];
+begin
+    for loaded in
+        select ordinality::int as i, span, is_open
+        from unnest(parts) with ordinality left join newest_span(id) on true order by ordinality
+    loop
+        part := parts[loaded.i];
+        state := states[loaded.i];
+        decided := decide_part(state, part, inputs, latest, payload, micros);
+        if decided.record_count > 0 then
+            if loaded.is_open is not true then
+                loaded.span := start_span(state, state.next_offset - 1);
+            end if;
+            -- Retention purges all rows with the same time together, so each part gets its own.
+            state := appended_state(state, loaded.span, part, decided, micros + loaded.i - 1);
+            changed := changed || state;
+            new_rows := new_rows || appended_rows(state, part, decided, slices);
+            producers := producers || decided.producers;
+            first_sequences := first_sequences || decided.first_sequences;
+        end if;
+        results := results || decided.results;
+        newest := newest || array_fill(loaded.span, array[cardinality(decided.results)]);
+    end loop;
+
+    insert into batches
+    select collection, first_offset, (records).record_count, unix_micros, log_micros,
+        substr(payload, (records).start, (records).size), is_group
+    from unnest(new_rows);
+    -- 'locked' is stored like any result. A delayed attempt would otherwise write batches that were sent again.
+    perform store_collections(changed),
+        store_requests(producers || request_entry(caller_id, request, results, micros), first_sequences || request);
+    return report_list(newest, results);
+end $$;
+
+
+--
 -- Name: expire_requests(); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
 CREATE FUNCTION stratalog.expire_requests() RETURNS void
     LANGUAGE sql
     AS $$
-    delete from epochs where ((select read_clock()) - log_micros) / 60000000 > 30 * 24 * 60;
-    delete from requests where ((select read_clock()) - log_micros) / 60000000 > case
-        when collection is null then 24 * 60
-        when caller::text like '9d5c7e31-____-80%'
-            then get_byte(uuid_send(caller), 4) * 256 + get_byte(uuid_send(caller), 5)
-    end
+    delete from epochs where writer = any(array(
+        select writer from epochs where ((select read_clock()) - log_micros) / 60000000 > 30 * 24 * 60
+        for update skip locked));
+    delete from requests where caller = any(array(
+        select caller from requests where ((select read_clock()) - log_micros) / 60000000 > case
+            when collection is null then 24 * 60
+            when caller::text like '9d5c7e31-____-80%'
+                then get_byte(uuid_send(caller), 4) * 256 + get_byte(uuid_send(caller), 5)
+        end
+        for update skip locked))
 $$;
 
 
@@ -579,41 +875,41 @@ $$;
 -- Name: find_pages(uuid[], bigint[], bigint[], bigint[], bigint[], bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.find_pages(targets uuid[], offsets bigint[], seqs bigint[], max_records bigint[], max_bytes bigint[], records_left bigint, bytes_left bigint) RETURNS TABLE(request integer, state stratalog.collections, purged_seq bigint, valid_seq bigint, start_offset bigint, start_seq bigint, first_row bigint, last_row bigint)
+CREATE FUNCTION stratalog.find_pages(targets uuid[], offsets bigint[], seqs bigint[], max_records bigint[], max_bytes bigint[], records_left bigint, bytes_left bigint) RETURNS TABLE(request integer, state stratalog.collections, newest stratalog.spans, purged_seq bigint, valid_seq bigint, start_offset bigint, start_seq bigint, first_row bigint, last_row bigint)
     LANGUAGE plpgsql STABLE ROWS 10
-    SET enable_seqscan TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
     SET enable_bitmapscan TO 'off'
     AS $$
 declare
+    loaded record;
     stop_offset bigint;
     page_records bigint;
     page_bytes bigint;
 begin
-    for i in 1 .. cardinality(targets) loop
-        request := i;
-        select * into state from collections where id = targets[i];
-        purged_seq := case when state.purged_offset > 0 then seq_at(state.id, state.purged_offset) else 0 end;
-        valid_seq := case when seqs[i] > 0 then previous_seq_at(targets[i], seqs[i]) else 0 end;
-        start_offset := coalesce(offsets[i], case when valid_seq > 0 then known_offset_at(state.id, valid_seq) + 1 end, 1);
+    for loaded in
+        select i, (select collections from collections where id = target), (select span from newest_span(target))
+        from unnest(targets) with ordinality listed (target, i)
+    loop
+        request := loaded.i;
+        state := loaded.collections;
+        newest := loaded.span;
+        purged_seq := seq_in(newest, state.purged_offset);
+        valid_seq := previous_seq_in(state, newest, seqs[request]);
+        start_offset := coalesce(offsets[request], known_offset_in(newest, valid_seq) + 1);
         start_seq := null;
         first_row := null;
         last_row := null;
-        if max_records[i] > 0 and valid_seq = seqs[i]
+        if max_records[request] > 0 and valid_seq = seqs[request]
             and start_offset > state.purged_offset and start_offset < state.next_offset
         then
-            start_seq := seq_at(state.id, start_offset);
-            first_row := row_at(state.id, start_offset);
-            stop_offset := least(
-                start_offset + least(max_records[i], records_left, state.next_offset - start_offset),
-                (select min(base_offset) + 1 from spans where collection = state.id and base_offset >= start_offset));
-            select max(first_offset), least(max(first_offset + record_count), stop_offset) - start_offset, max(total_bytes)
-            into last_row, page_records, page_bytes
-            from (
-                select first_offset, record_count, octet_length(records) as size,
-                    sum(octet_length(records)) over (order by first_offset) as total_bytes
-                from batches where collection = state.id and first_offset >= first_row and first_offset < stop_offset
-                order by first_offset limit 1000
-            ) candidates where total_bytes - size < least(max_bytes[i], bytes_left);
+            start_seq := seq_in(newest, start_offset);
+            stop_offset := start_offset + least(max_records[request], records_left, state.next_offset - start_offset);
+            if start_offset <= newest.base_offset then
+                stop_offset := least(stop_offset,
+                    (select min(base_offset) + 1 from spans where collection = state.id and base_offset >= start_offset));
+            end if;
+            select * into first_row, last_row, page_records, page_bytes
+            from find_rows(state.id, start_offset, stop_offset, least(max_bytes[request], bytes_left));
             records_left := records_left - greatest(page_records, 0);
             bytes_left := bytes_left - coalesce(page_bytes, 0);
         end if;
@@ -621,6 +917,24 @@ begin
         exit when records_left <= 0 or bytes_left <= 0;
     end loop;
 end $$;
+
+
+--
+-- Name: find_rows(uuid, bigint, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.find_rows(target uuid, start bigint, stop bigint, max_bytes bigint) RETURNS TABLE(first_row bigint, last_row bigint, record_count bigint, size bigint)
+    LANGUAGE sql STABLE
+    AS $$
+    select min(first_offset), max(first_offset), least(max(end_offset), stop) - start, max(total_bytes)
+    from (
+        select first_offset, first_offset + record_count as end_offset, octet_length(records) as row_bytes,
+            sum(octet_length(records)) over (order by first_offset) as total_bytes
+        from batches
+        where collection = target and first_offset >= (select * from row_at(target, start)) and first_offset < stop
+        order by first_offset limit 1000
+    ) candidates where total_bytes - row_bytes < max_bytes
+$$;
 
 
 --
@@ -708,6 +1022,21 @@ end $$;
 
 
 --
+-- Name: known_offset_in(stratalog.spans, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.known_offset_in(newest stratalog.spans, seq bigint) RETURNS bigint
+    LANGUAGE sql STABLE
+    AS $$
+    select case
+        when seq >= newest.base_seq then newest.base_offset + (seq - newest.base_seq)
+        when seq > 0 then known_offset_at(newest.collection, seq)
+        else 0
+    end
+$$;
+
+
+--
 -- Name: load_results(uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -721,8 +1050,12 @@ begin
     if previous.number > request then
         raise 'request % was superseded by %', request, previous.number
             using errcode = 'serialization_failure';
+    elsif previous.number = request then
+        -- The first attempt may not have been replicated yet.
+        perform require_standby();
+        return previous.results::outcome[];
     end if;
-    return case when previous.number = request then previous.results::outcome[] end;
+    return null;
 end $$;
 
 
@@ -746,6 +1079,102 @@ end $$;
 
 
 --
+-- Name: lock_collections(uuid[], boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.lock_collections(targets uuid[], may_wait boolean) RETURNS stratalog.collections[]
+    LANGUAGE plpgsql
+    AS $$
+declare
+    states collections[];
+begin
+    if may_wait and cardinality(targets) = 1 then
+        return array[lock_collection(targets[1])];
+    end if;
+    states := try_lock_collections(targets);
+    if num_nulls(variadic states) > 0 and try_create_collections(targets) then
+        return try_lock_collections(targets);
+    end if;
+    return states;
+end $$;
+
+
+--
+-- Name: lock_cursor(uuid, bytea); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.lock_cursor(target uuid, cursor_name bytea) RETURNS stratalog.cursors
+    LANGUAGE plpgsql
+    AS $$
+declare
+    stored cursors;
+begin
+    select * into stored from cursors where collection = target and name = cursor_name for no key update;
+    if not found then
+        perform lock_collection(target);
+        select * into stored from cursors where collection = target and name = cursor_name for no key update;
+    end if;
+    return stored;
+end $$;
+
+
+--
+-- Name: lock_purged_rows(uuid, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.lock_purged_rows(target uuid, purged bigint, upto bigint, OUT row_ids tid[], OUT size bigint) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+begin
+    select array_agg(ctid), coalesce(sum(octet_length(records)), 0) into row_ids, size from (
+        select ctid, records from batches
+        where collection = target and first_offset between (select * from row_at(target, purged + 1)) and upto
+            and first_offset + record_count - 1 <= upto
+        for update skip locked
+    ) unneeded;
+end $$;
+
+
+--
+-- Name: lock_saves(stratalog.save_input[], boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.lock_saves(saves stratalog.save_input[], may_wait boolean) RETURNS boolean[]
+    LANGUAGE plpgsql
+    AS $$
+declare
+    targets uuid[] := array(
+        select target from unnest(saves)
+        where purge or (select name from cursors where collection = target and name = cursor_name) is null);
+    locked uuid[] := array(select id from unnest(lock_collections(targets, may_wait)) where id is not null);
+begin
+    if may_wait and cardinality(saves) = 1 then
+        perform lock_cursor(saves[1].target, saves[1].cursor_name);
+        return array[true];
+    end if;
+    return array(
+        select case
+            when purge and target <> all(locked) then false
+            when (select true from cursors where collection = target and name = cursor_name for no key update skip locked)
+                then true
+            else target = any(locked) and (select name from cursors where collection = target and name = cursor_name) is null
+        end
+        from unnest(saves));
+end $$;
+
+
+--
+-- Name: make_outcome(stratalog.status, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.make_outcome(status stratalog.status, log_offset bigint DEFAULT 0, number bigint DEFAULT 0) RETURNS stratalog.outcome
+    LANGUAGE sql IMMUTABLE
+    AS $$
+    select row(status, log_offset, number)::outcome
+$$;
+
+
+--
 -- Name: missing_cursors(uuid); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -766,33 +1195,15 @@ CREATE FUNCTION stratalog.move_cursor(target uuid, cursor_name bytea, expected b
     LANGUAGE plpgsql
     AS $$
 declare
-    results outcome[];
-    state collections;
-    stored cursors;
+    stored cursors := lock_cursor(target, cursor_name);
+    state collections := (select collections from collections where id = target);
+    item outcome := check_move(state, stored, expected, upto, is_forward => true);
 begin
-    -- The fast path does not lock the collection, so it never blocks appends.
-    update cursors set log_offset = upto
-    where collection = target and name = cursor_name and generation = expected and log_offset <= upto
-        and (select upto >= purged_offset from collections where id = target);
-    if found then
-        return result('done', upto, expected);
+    if item.status = 'done' then
+        perform store_cursors(array[row(target, cursor_name, upto, expected)::cursors],
+            case when stored.name is null and state.settled_cursor = cursor_name then array[target] end);
     end if;
-    state := lock_collection(target);
-    -- Lock the cursor too, since a concurrent request may move it on the fast path.
-    select * into stored from cursors where collection = target and name = cursor_name for no key update;
-    results := case
-        when coalesce(stored.generation, state.cursor_generation) <> expected then result('cursor_reset')
-        when stored.log_offset > upto then result('blocked_by_cursor', stored.log_offset)
-        when stored.log_offset is distinct from upto and upto < state.purged_offset
-            then purged_result(state)
-        else result('done', upto, expected)
-    end;
-    if results[1].status = 'done' then
-        insert into cursors values (target, cursor_name, upto, expected)
-        on conflict (collection, name) do update set log_offset = upto;
-        update collections set settled_cursor = '' where id = target and settled_cursor = cursor_name;
-    end if;
-    return results;
+    return array[item];
 end $$;
 
 
@@ -805,6 +1216,18 @@ CREATE FUNCTION stratalog.name_collection(target uuid, new_name bytea) RETURNS v
     AS $$
     insert into collections (id, name) values (target, new_name)
     on conflict (id) do update set name = new_name
+$$;
+
+
+--
+-- Name: newest_span(uuid); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.newest_span(target uuid) RETURNS TABLE(span stratalog.spans, is_open boolean)
+    LANGUAGE sql STABLE
+    AS $$
+    select spans, server_start = pg_postmaster_start_time() and origin = row_origin(xmin)
+    from spans where collection = target order by base_seq desc limit 1
 $$;
 
 
@@ -826,16 +1249,24 @@ end $$;
 
 
 --
--- Name: open_span(uuid); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: peek_collections(uuid[], bytea[]); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.open_span(target uuid) RETURNS TABLE(base_seq bigint, base_offset bigint)
-    LANGUAGE sql STABLE
+CREATE FUNCTION stratalog.peek_collections(targets uuid[], cursor_names bytea[]) RETURNS TABLE(start_offset bigint, end_offset bigint, cursor_offset bigint, history text, keys bytea[], contents bytea[])
+    LANGUAGE plpgsql STABLE
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_bitmapscan TO 'off'
     AS $$
-    select base_seq, base_offset
-    from (select *, xmin from spans where collection = target order by base_seq desc limit 1) newest
-    where server_start = pg_postmaster_start_time() and origin = row_origin(xmin)
-$$;
+begin
+    return query
+    select coalesce(purged_offset, 0) + 1, coalesce(next_offset, 1),
+        (select log_offset from cursors where collection = target and cursors.name = cursor_name),
+        (select current_history()), stored.*
+    from unnest(targets, cursor_names) with ordinality listed (target, cursor_name, i)
+        left join lateral (select * from collections where id = target offset 0) state on true,
+        lateral (select array_agg(key), array_agg(value) from attributes where collection = target) stored
+    order by i;
+end $$;
 
 
 --
@@ -880,72 +1311,123 @@ end $$;
 
 
 --
+-- Name: previous_seq_in(stratalog.collections, stratalog.spans, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.previous_seq_in(state stratalog.collections, newest stratalog.spans, seq bigint) RETURNS bigint
+    LANGUAGE sql STABLE
+    AS $$
+    select case
+        when seq = 0 or seq between newest.base_seq and state.newest_seq then seq
+        else previous_seq_at(state.id, seq)
+    end
+$$;
+
+
+--
 -- Name: purge_collection(uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
 CREATE FUNCTION stratalog.purge_collection(target uuid, seq bigint, OUT results stratalog.outcome[], OUT blocking_cursor bytea) RETURNS record
     LANGUAGE plpgsql
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_bitmapscan TO 'off'
     AS $$
 declare
     state collections := lock_collection(target);
     upto bigint := offset_at(target, seq);
     slowest record;
 begin
-    select * into slowest from (
-        select name, log_offset from cursors where collection = target
-        union all select cursor_name, state.purged_offset from missing_cursors(target)
-    ) holding order by log_offset, name limit 1;
-    upto := coalesce(upto, slowest.log_offset, state.purged_offset);
-    if slowest.log_offset < upto then
-        results := result('blocked_by_cursor', slowest.log_offset);
-        blocking_cursor := slowest.name;
+    select * into slowest from slowest_cursor(target, state.purged_offset, null);
+    if slowest.cursor_offset < upto then
+        results := result('blocked_by_cursor', slowest.cursor_offset);
+        blocking_cursor := slowest.cursor_name;
     else
-        upto := greatest(upto, state.purged_offset);
-        update collections set purged_offset = upto, has_records = upto < next_offset - 1 where id = target;
-        results := result('done', upto, (slowest.name is not null)::int);
+        results := purge_collections(array[target], array[upto], null, max_deleted => 0);
+        results := result('done', results[1].log_offset, (slowest.cursor_name is not null)::int);
     end if;
 end $$;
 
 
 --
--- Name: purge_expired(uuid[], uuid, bigint, bigint[], bytea); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: purge_collections(uuid[], bigint[], bytea, integer); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.purge_expired(targets uuid[], caller_id uuid, request bigint, offsets bigint[], only_cursor bytea) RETURNS stratalog.outcome[]
+CREATE FUNCTION stratalog.purge_collections(targets uuid[], offsets bigint[], only_cursor bytea, max_deleted integer) RETURNS stratalog.outcome[]
     LANGUAGE plpgsql
     AS $$
 declare
+    loaded record;
+    state collections;
+    record_count bigint;
+    unneeded record;
+    row_ids tid[];
+    changed collections[];
     results outcome[];
 begin
-    perform from collections where id = any(targets) order by id for no key update;
-    results := load_results(caller_id, request);
+    for loaded in
+        select collections,
+            least(requested, (select cursor_offset from slowest_cursor(target, purged_offset, only_cursor))) as upto
+        from unnest(targets, offsets) with ordinality listed (target, requested, i)
+            left join lateral (select collections, purged_offset from collections where id = target offset 0) own on true
+        order by i
+    loop
+        state := loaded.collections;
+        if state.id is null then
+            results := results || make_outcome('locked');
+            continue;
+        end if;
+        record_count := greatest(least(coalesce(loaded.upto, 0), state.next_offset - 1) - state.purged_offset, 0);
+        if record_count between 1 and max_deleted then
+            unneeded := lock_purged_rows(state.id, state.purged_offset, state.purged_offset + record_count);
+            row_ids := row_ids || unneeded.row_ids;
+            state.stored_bytes := state.stored_bytes - unneeded.size;
+        end if;
+        if record_count > 0 then
+            state.purged_offset := state.purged_offset + record_count;
+            changed := changed || state;
+        end if;
+        results := results
+            || make_outcome('done', state.purged_offset, case when record_count > max_deleted then record_count else 0 end);
+    end loop;
+    delete from batches where ctid = any(row_ids);
+    perform store_collections(changed);
+    return results;
+end $$;
+
+
+--
+-- Name: purge_expired(uuid[], uuid, bigint, bigint[], bytea, boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.purge_expired(targets uuid[], caller_id uuid, request bigint, offsets bigint[], only_cursor bytea, may_wait boolean) RETURNS stratalog.outcome[]
+    LANGUAGE plpgsql
+    AS $$
+declare
+    states collections[] := lock_collections(targets, may_wait);
+    results outcome[] := load_results(caller_id, request);
+begin
     if results is not null then
         return results;
     end if;
-    with points as (
-        select id, purged_offset as previous, least(requested, next_offset - 1,
-            (select min(log_offset) from cursors
-                where collection = id and (only_cursor is null or cursors.name = only_cursor))) as upto
-        from unnest(targets, offsets) expired (id, requested) join collections using (id)
-        where only_cursor is not null or not exists (select from missing_cursors(id))
-    ), purged as (
-        update collections set purged_offset = upto, has_records = upto < next_offset - 1
-        from points where collections.id = points.id and upto > previous
-        returning upto - previous as records
-    )
-    select result('done', number => coalesce(sum(records), 0)::bigint) into results from purged;
+    if only_cursor is not null then
+        -- A cursor that its consumer creates later would start after these records, and hide their loss.
+        perform move_cursor(id, cursor_name, cursor_generation, purged_offset)
+        from unnest(states), missing_cursors(id) where id is not null;
+    end if;
+    results := purge_collections(array(select id from unnest(states)), offsets, only_cursor, max_deleted => 0);
     return store_results(caller_id, request, results);
 end $$;
 
 
 --
--- Name: purged_result(stratalog.collections); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: purged_outcome(stratalog.collections); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.purged_result(state stratalog.collections) RETURNS stratalog.outcome[]
-    LANGUAGE sql
+CREATE FUNCTION stratalog.purged_outcome(state stratalog.collections) RETURNS stratalog.outcome
+    LANGUAGE sql STABLE
     AS $$
-    select result('purged', state.purged_offset, count(*))
+    select make_outcome('purged', state.purged_offset, count(*))
     from cursors where collection = state.id and log_offset < state.purged_offset
 $$;
 
@@ -968,28 +1450,94 @@ end $$;
 
 
 --
--- Name: report(uuid, stratalog.outcome[]); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: repeats_newest(stratalog.collections, stratalog.payload_slice[], stratalog.batch_input, bytea); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.report(target uuid, results stratalog.outcome[], OUT statuses text[], OUT log_offsets bigint[], OUT numbers bigint[], OUT seq_ids bigint[]) RETURNS record
+CREATE FUNCTION stratalog.repeats_newest(state stratalog.collections, accepted stratalog.payload_slice[], input stratalog.batch_input, payload bytea) RETURNS boolean
     LANGUAGE plpgsql
     AS $$
 declare
-    newest spans;
-    item outcome;
+    batch bytea := substr(payload, input.start, input.size);
+    previous payload_slice := accepted[cardinality(accepted)];
+    overlap int := least(input.size, previous.size);
+    suffix bytea := substr(payload, previous.start + previous.size - overlap, overlap);
+    pending bytea;
+    pending_count int;
 begin
-    select * into newest from spans where collection = target order by base_seq desc limit 1;
-    foreach item in array results loop
-        statuses := statuses || item.status::text;
-        log_offsets := log_offsets || item.log_offset;
-        numbers := numbers || item.number;
-        seq_ids := seq_ids || case
-            when item.log_offset > newest.base_offset then newest.base_seq + (item.log_offset - newest.base_offset)
-            when item.log_offset > 0 then seq_at(target, item.log_offset)
-            else 0
-        end;
-    end loop;
+    -- Comparing with the end of the previous batch alone rules out nearly all new batches.
+    if suffix is null then
+        select substr(records, greatest(1, 1 + octet_length(records) - input.size)) into suffix
+        from batches where collection = state.id order by first_offset desc limit 1;
+    end if;
+    if suffix is null or suffix <> substr(batch, 1 + input.size - length(suffix)) then
+        return false;
+    end if;
+    select coalesce(string_agg(substr(payload, start, size), '' order by start), ''), coalesce(sum(record_count), 0)
+    into pending, pending_count from unnest(accepted);
+    return ends_with(
+        state, pending, pending_count, batch, state.next_offset + pending_count - input.record_count, input.repeat_since);
 end $$;
+
+
+--
+-- Name: report(uuid, stratalog.outcome[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.report(target uuid, results stratalog.outcome[]) RETURNS stratalog.response
+    LANGUAGE plpgsql
+    AS $$
+begin
+    return report_list(array(select span from newest_span(target)), results);
+end $$;
+
+
+--
+-- Name: report_list(stratalog.spans[], stratalog.outcome[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.report_list(newest stratalog.spans[], results stratalog.outcome[]) RETURNS stratalog.response
+    LANGUAGE plpgsql STABLE
+    AS $$
+declare
+    item outcome;
+    span spans;
+    statuses text[];
+    log_offsets bigint[];
+    numbers bigint[];
+    seq_ids bigint[];
+begin
+    for i in 1 .. cardinality(results) loop
+        item := results[i];
+        span := newest[i];
+        statuses[i] := item.status::text;
+        log_offsets[i] := item.log_offset;
+        numbers[i] := item.number;
+        seq_ids[i] := seq_in(span, item.log_offset);
+    end loop;
+    return row(statuses, log_offsets, numbers, seq_ids)::response;
+end $$;
+
+
+--
+-- Name: request_entry(uuid, bigint, stratalog.outcome[], bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.request_entry(caller_id uuid, request bigint, results stratalog.outcome[], log_micros bigint) RETURNS stratalog.requests
+    LANGUAGE sql STABLE
+    AS $$
+    select row(caller_id, request, results::text, log_micros, null, null, null)::requests
+$$;
+
+
+--
+-- Name: require_standby(); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.require_standby() RETURNS void
+    LANGUAGE sql
+    AS $$
+    select pg_logical_emit_message(true, 'stratalog', '')
+$$;
 
 
 --
@@ -999,7 +1547,7 @@ end $$;
 CREATE FUNCTION stratalog.result(status stratalog.status, log_offset bigint DEFAULT 0, number bigint DEFAULT 0) RETURNS stratalog.outcome[]
     LANGUAGE sql IMMUTABLE
     AS $$
-    select array[row(status, log_offset, number)::outcome]
+    select array[make_outcome(status, log_offset, number)]
 $$;
 
 
@@ -1014,20 +1562,13 @@ declare
     upto bigint := offset_at(target, seq);
     state collections := lock_collection(target);
     results outcome[] := load_results(caller_id, request);
-    stored cursors;
 begin
     if results is not null then
         return results;
     end if;
-    select * into stored from cursors where collection = target and name = cursor_name;
-    results := case
-        when coalesce(stored.generation, state.cursor_generation) <> expected then result('cursor_reset')
-        when stored.log_offset is null then result('cursor_not_found')
-        when upto > stored.log_offset then result('blocked_by_cursor', stored.log_offset)
-        when upto < stored.log_offset and upto < state.purged_offset then purged_result(state)
-        else result('done', upto, state.cursor_generation + 1)
-    end;
+    results := array[check_move(state, lock_cursor(target, cursor_name), expected, upto, is_forward => false)];
     if results[1].status = 'done' then
+        results := result('done', upto, state.cursor_generation + 1);
         update collections set cursor_generation = cursor_generation + 2, settled_cursor = '' where id = target;
         update cursors set log_offset = upto, generation = results[1].number
         where collection = target and name = cursor_name;
@@ -1040,14 +1581,12 @@ end $$;
 -- Name: row_at(uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.row_at(target uuid, log_offset bigint) RETURNS bigint
-    LANGUAGE plpgsql STABLE
+CREATE FUNCTION stratalog.row_at(target uuid, log_offset bigint) RETURNS TABLE(row_offset bigint)
+    LANGUAGE sql STABLE
     AS $$
-begin
-    return (
-        select first_offset from batches
-        where collection = target and first_offset <= log_offset order by first_offset desc limit 1);
-end $$;
+    select first_offset from batches
+    where collection = target and first_offset <= log_offset order by first_offset desc limit 1
+$$;
 
 
 --
@@ -1062,95 +1601,35 @@ $$;
 
 
 --
--- Name: save_cursor(uuid, bytea, bigint, bigint, boolean, boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: save_cursors(stratalog.save_input[], boolean); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.save_cursor(target uuid, cursor_name bytea, expected bigint, seq bigint, purge boolean, may_wait boolean) RETURNS stratalog.outcome[]
+CREATE FUNCTION stratalog.save_cursors(saves stratalog.save_input[], may_wait boolean) RETURNS stratalog.response
     LANGUAGE plpgsql
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_bitmapscan TO 'off'
     AS $$
 declare
-    previous bigint := previous_seq_at(target, seq);
-    upto bigint;
-    purged bigint;
-    success status;
-    results outcome[];
+    advanced record := advance_cursors(saves, lock_saves(saves, may_wait));
+    results outcome[] := advanced.results;
+    -- The indexes and the collections of the saves that go on to purge.
+    purging int[];
+    targets uuid[];
+    points outcome[];
+    point outcome;
+    i int;
 begin
-    if previous < seq then
-        -- This makes the commit wait for a standby. A deposed primary does not know its successor's SeqIds.
-        perform pg_logical_emit_message(true, 'stratalog', '');
-        return result('diverged', number => previous);
+    select array_agg(ordinality), array_agg(distinct target) into purging, targets
+    from unnest(saves, results) with ordinality where purge and status in ('done', 'repeated');
+    if targets is not null then
+        -- A few records are not worth another transaction, but producers must not wait for the deletion of many.
+        points := purge_collections(targets, null, null, max_deleted => 32);
+        foreach i in array purging loop
+            point := points[array_position(targets, saves[i].target)];
+            results[i] := make_outcome(results[i].status, point.log_offset, point.number);
+        end loop;
     end if;
-    upto := known_offset_at(target, seq);
-    if may_wait then
-        perform lock_collection(target);
-    elsif not try_lock_for_save(target, cursor_name, expected, upto, purge) then
-        return result('locked');
-    end if;
-    select purged_offset, case when log_offset = upto then 'repeated'::status else 'done' end into purged, success
-    from collections left join cursors on collection = id and cursors.name = cursor_name where id = target;
-    if cursor_name is not null then
-        results := move_cursor(target, cursor_name, expected, upto);
-        if results[1].status <> 'done' then
-            return results;
-        end if;
-    end if;
-    if not purge then
-        return result(success, purged);
-    end if;
-    upto := (purge_collection(target, null)).results[1].log_offset;
-    -- A few records are not worth another transaction, but producers must not wait for the deletion of many.
-    if upto - purged not between 1 and 32 then
-        return result(success, upto, upto - purged);
-    end if;
-    with deleted as (
-        delete from batches where collection = target and first_offset = any(array(
-            select first_offset from batches
-            where collection = target and first_offset between row_at(target, purged + 1) and upto
-                and first_offset + record_count - 1 <= upto
-            for update skip locked))
-        returning octet_length(records) as size
-    )
-    update collections set stored_bytes = stored_bytes - (select coalesce(sum(size), 0) from deleted) where id = target;
-    return result(success, upto);
-end $$;
-
-
---
--- Name: save_cursors(uuid[], bytea[], bigint[], bigint[], boolean[], boolean); Type: FUNCTION; Schema: stratalog; Owner: -
---
-
-CREATE FUNCTION stratalog.save_cursors(targets uuid[], cursor_names bytea[], generations bigint[], seqs bigint[], purges boolean[], may_wait boolean, OUT statuses text[], OUT log_offsets bigint[], OUT numbers bigint[], OUT seq_ids bigint[]) RETURNS record
-    LANGUAGE plpgsql
-    SET enable_seqscan TO 'off'
-    AS $$
-declare
-    item outcome;
-begin
-    for i in 1 .. cardinality(targets) loop
-        item := (save_cursor(targets[i], cursor_names[i], generations[i], seqs[i], purges[i], may_wait))[1];
-        statuses := statuses || item.status::text;
-        log_offsets := log_offsets || item.log_offset;
-        numbers := numbers || item.number;
-        seq_ids := seq_ids || seq_at(targets[i], item.log_offset);
-    end loop;
-end $$;
-
-
---
--- Name: select_batches(bytea, stratalog.batch_input[], integer[]); Type: FUNCTION; Schema: stratalog; Owner: -
---
-
-CREATE FUNCTION stratalog.select_batches(records bytea, inputs stratalog.batch_input[], indexes integer[]) RETURNS bytea
-    LANGUAGE plpgsql IMMUTABLE
-    AS $$
-begin
-    return (
-        select coalesce(string_agg(substr(records, (1 + total - size)::int, size), '' order by i), '')
-        from (
-            select ordinality as i, size, sum(size) over (order by ordinality) as total
-            from unnest(inputs) with ordinality
-        ) positions
-        where i = any(indexes));
+    return report_list(advanced.newest, results);
 end $$;
 
 
@@ -1166,6 +1645,21 @@ begin
         select base_seq + (log_offset - base_offset) from spans
         where collection = target and base_offset < log_offset order by base_seq desc limit 1), 0);
 end $$;
+
+
+--
+-- Name: seq_in(stratalog.spans, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.seq_in(newest stratalog.spans, log_offset bigint) RETURNS bigint
+    LANGUAGE sql STABLE
+    AS $$
+    select case
+        when log_offset > newest.base_offset then newest.base_seq + (log_offset - newest.base_offset)
+        when log_offset > 0 then seq_at(newest.collection, log_offset)
+        else 0
+    end
+$$;
 
 
 --
@@ -1216,7 +1710,6 @@ end $$;
 
 CREATE FUNCTION stratalog.settle_collections(targets uuid[], cursor_name bytea) RETURNS void
     LANGUAGE plpgsql
-    SET enable_seqscan TO 'off'
     AS $$
 declare
     locked uuid[] := array(select id from collections where id = any(targets) for no key update skip locked);
@@ -1259,44 +1752,109 @@ end $$;
 
 
 --
+-- Name: slowest_cursor(uuid, bigint, bytea); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.slowest_cursor(target uuid, purged bigint, only_cursor bytea) RETURNS TABLE(cursor_name bytea, cursor_offset bigint)
+    LANGUAGE sql STABLE
+    AS $$
+    select * from (
+        select name, log_offset from cursors where collection = target
+        union all select cursor_name, purged from missing_cursors(target)
+    ) holding
+    where only_cursor is null or name = only_cursor order by log_offset, name limit 1
+$$;
+
+
+--
 -- Name: start_span(stratalog.collections, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.start_span(state stratalog.collections, base bigint) RETURNS bigint
+CREATE FUNCTION stratalog.start_span(state stratalog.collections, base bigint) RETURNS stratalog.spans
     LANGUAGE plpgsql
-    SET enable_seqscan TO 'off'
     AS $$
 declare
-    seq bigint := case when exists (select from open_span(state.id)) then state.newest_seq + 1
+    seq bigint := case when (select is_open from newest_span(state.id)) then state.newest_seq + 1
         else jump_from(state.newest_seq, random()) end;
+    started spans;
 begin
     delete from spans where collection = state.id and base_seq <= (
         select base_seq from spans where collection = state.id and base_offset < state.purged_offset
         order by base_seq desc offset 1000 limit 1);
     insert into spans
-    values (state.id, seq, base, state.newest_seq, pg_postmaster_start_time(), row_origin(pg_current_xact_id()::xid));
-    return seq;
+    values (state.id, seq, base, state.newest_seq, pg_postmaster_start_time(), row_origin(pg_current_xact_id()::xid))
+    returning * into started;
+    return started;
 end $$;
 
 
 --
--- Name: store_results(uuid, bigint, stratalog.outcome[], uuid, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: store_collections(stratalog.collections[]); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.store_results(caller_id uuid, request bigint, new_results stratalog.outcome[], target uuid DEFAULT NULL::uuid, new_checksum bigint DEFAULT NULL::bigint, new_position bigint DEFAULT NULL::bigint) RETURNS stratalog.outcome[]
+CREATE FUNCTION stratalog.store_collections(states stratalog.collections[]) RETURNS void
     LANGUAGE plpgsql
     AS $$
 begin
-    insert into requests
-    values (caller_id, request, new_results::text, current_log_micros(), target, new_checksum, new_position)
+    insert into collections select * from unnest(states)
+    on conflict (id) do update
+    set next_offset = excluded.next_offset, newest_seq = excluded.newest_seq, purged_offset = excluded.purged_offset,
+        newest_unix_micros = excluded.newest_unix_micros, newest_log_micros = excluded.newest_log_micros,
+        has_records = excluded.purged_offset < excluded.next_offset - 1, name = excluded.name,
+        stored_bytes = excluded.stored_bytes, settled_cursor = excluded.settled_cursor;
+end $$;
+
+
+--
+-- Name: store_cursors(stratalog.cursors[], uuid[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.store_cursors(moved stratalog.cursors[], unsettled uuid[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+begin
+    insert into cursors select * from unnest(moved)
+    on conflict (collection, name) do update set log_offset = excluded.log_offset;
+    if cardinality(unsettled) > 0 then
+        update collections set settled_cursor = '' where id = any(unsettled);
+    end if;
+end $$;
+
+
+--
+-- Name: store_requests(stratalog.requests[], bigint[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.store_requests(entries stratalog.requests[], first_numbers bigint[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+declare
+    stored int;
+begin
+    -- The order keeps two transactions from waiting for each other.
+    insert into requests select * from unnest(entries) order by caller
     on conflict (caller) do update
     set number = excluded.number, results = excluded.results, log_micros = excluded.log_micros,
         collection = excluded.collection, checksum = excluded.checksum, input_position = excluded.input_position
-    where requests.number < excluded.number;
-    if not found then
-        raise 'request % was superseded', request using errcode = 'serialization_failure';
+    where requests.number < first_numbers[array_position(array(select caller from unnest(entries)), excluded.caller)];
+    get diagnostics stored = row_count;
+    if stored < cardinality(entries) then
+        raise 'the request was superseded' using errcode = 'serialization_failure';
     end if;
-    return new_results;
+end $$;
+
+
+--
+-- Name: store_results(uuid, bigint, stratalog.outcome[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.store_results(caller_id uuid, request bigint, results stratalog.outcome[]) RETURNS stratalog.outcome[]
+    LANGUAGE plpgsql
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+begin
+    perform store_requests(array[request_entry(caller_id, request, results, current_log_micros())], array[request]);
+    return results;
 end $$;
 
 
@@ -1322,32 +1880,55 @@ end $$;
 
 
 --
--- Name: try_lock_for_save(uuid, bytea, bigint, bigint, boolean); Type: FUNCTION; Schema: stratalog; Owner: -
+-- Name: try_create_collections(uuid[]); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.try_lock_for_save(target uuid, cursor_name bytea, expected bigint, upto bigint, purge boolean) RETURNS boolean
+CREATE FUNCTION stratalog.try_create_collections(targets uuid[]) RETURNS boolean
+    LANGUAGE plpgsql
+    SET lock_timeout TO '5ms'
+    AS $$
+begin
+    insert into collections (id)
+    select target from unnest(targets) target where (select id from collections where id = target) is null order by target
+    on conflict do nothing;
+    return found;
+exception when lock_not_available then
+    return false;
+end $$;
+
+
+--
+-- Name: try_lock_collections(uuid[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.try_lock_collections(targets uuid[]) RETURNS stratalog.collections[]
     LANGUAGE plpgsql
     AS $$
 begin
-    if not purge then
-        -- This is the condition of the fast path in `move_cursor`.
-        perform from cursors
-        where collection = target and name = cursor_name and generation = expected and log_offset <= upto
-            and (select upto >= purged_offset from collections where id = target)
-        for no key update skip locked;
-        if found then
-            return true;
-        end if;
+    return array(
+        select (select collections from collections where id = target for no key update skip locked)
+        from unnest(targets) target);
+end $$;
+
+
+--
+-- Name: unexpected_sequence(stratalog.collections, stratalog.batch_input, stratalog.requests); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.unexpected_sequence(state stratalog.collections, input stratalog.batch_input, previous stratalog.requests) RETURNS stratalog.outcome
+    LANGUAGE plpgsql STABLE
+    AS $$
+declare
+    original outcome := (previous.results::outcome[])[1];
+begin
+    if previous.number is distinct from input.sequence then
+        return make_outcome('out_of_sequence', number => coalesce(previous.number, 0));
+    elsif (previous.collection, previous.checksum) is distinct from (state.id, input.checksum)
+        or original.log_offset <= state.deleted_offset
+    then
+        return make_outcome('sequence_reused');
     end if;
-    perform from collections where id = target for no key update skip locked;
-    if not found then
-        return false;
-    end if;
-    perform from cursors where collection = target and name = cursor_name for no key update skip locked;
-    if found then
-        return true;
-    end if;
-    return not exists (select from cursors where collection = target and name = cursor_name);
+    return make_outcome('repeated', original.log_offset, original.number);
 end $$;
 
 
@@ -1357,7 +1938,6 @@ end $$;
 
 CREATE FUNCTION stratalog.unsettled_collections(cursor_name bytea) RETURNS TABLE(id uuid, next_offset bigint, consumed bigint)
     LANGUAGE sql STABLE
-    SET enable_seqscan TO 'off'
     SET enable_bitmapscan TO 'off'
     AS $$
     select id, next_offset,
@@ -1411,19 +1991,6 @@ CREATE TABLE stratalog.clock (
 
 
 --
--- Name: cursors; Type: TABLE; Schema: stratalog; Owner: -
---
-
-CREATE TABLE stratalog.cursors (
-    collection uuid NOT NULL,
-    name bytea NOT NULL,
-    log_offset bigint NOT NULL,
-    generation bigint NOT NULL
-)
-WITH (fillfactor='50');
-
-
---
 -- Name: epochs; Type: TABLE; Schema: stratalog; Owner: -
 --
 
@@ -1442,36 +2009,6 @@ CREATE TABLE stratalog.metadata (
     version integer NOT NULL,
     log_id uuid NOT NULL,
     is_migrated boolean DEFAULT false NOT NULL
-);
-
-
---
--- Name: requests; Type: TABLE; Schema: stratalog; Owner: -
---
-
-CREATE TABLE stratalog.requests (
-    caller uuid NOT NULL,
-    number bigint NOT NULL,
-    results text NOT NULL,
-    log_micros bigint NOT NULL,
-    collection uuid,
-    checksum bigint,
-    input_position bigint
-)
-WITH (fillfactor='50');
-
-
---
--- Name: spans; Type: TABLE; Schema: stratalog; Owner: -
---
-
-CREATE TABLE stratalog.spans (
-    collection uuid NOT NULL,
-    base_seq bigint NOT NULL,
-    base_offset bigint NOT NULL,
-    previous_seq bigint NOT NULL,
-    server_start timestamp with time zone NOT NULL,
-    origin text NOT NULL
 );
 
 
