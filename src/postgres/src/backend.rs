@@ -59,7 +59,8 @@ const LAST_BATCH: &str =
     "select number, input_position from requests where caller = $1 and collection is not null";
 const DELETE: &str = "select * from report(null, delete_collections($1, $2, $3))";
 const PURGE: &str = "select blocking_cursor, report.* from purge_collection($1, $2), report($1, results)";
-const HAVING_ATTRIBUTE: &str = "select collection from attributes where collection = any($1) and key = $2";
+const HAVING_ATTRIBUTE: &str = "
+    select collection from (select * from attributes where collection = any($1) offset 0) own where key = $2";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
 const FIND_ATTRIBUTES: &str =
     "select key, value, collection from attributes where key >= $1 and key < $2 order by key limit $3";
@@ -76,9 +77,9 @@ const BACKLOGS: &str = "
         (select unix_micros from batches where collection = id and first_offset <= consumed + 1
          order by first_offset desc limit 1) as unix_micros
     from (
-        select id, next_offset, greatest(purged_offset, log_offset) as consumed
-        from collections left join cursors on collection = id and cursors.name = $1
-        where has_records
+        select id, next_offset,
+            greatest(purged_offset, (select log_offset from cursors where collection = id and cursors.name = $1)) as consumed
+        from collections where has_records offset 0
     ) positions
     where next_offset - 1 - consumed >= $2 order by id";
 

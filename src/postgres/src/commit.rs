@@ -63,15 +63,15 @@ impl CommitCheck {
         if writers.is_empty() { params![deadline] } else { params![deadline, writers, numbers] }
     }
 
-    /// Classifies an error. If it says that an epoch is over, cancels its writes and those of the writer's
-    /// earlier epochs, so that the retry omits them.
+    /// Classifies an error. If it says that epochs are over, cancels their writes so that the retry omits them.
     pub(crate) fn failure(&self, error: tokio_postgres::Error) -> Failure {
         let detail =
             error.as_db_error().filter(|error| error.code().code() == "SL002").and_then(DbError::detail);
-        let Some(&ended) = detail.and_then(|index| self.epochs.get(index.parse::<usize>().ok()?)) else {
-            return error.into();
-        };
-        let is_over = |epoch: Epoch| epoch.writer == ended.writer && epoch.number <= ended.number;
+        let Some(indexes) = detail else { return error.into() };
+        let ended = Vec::from_iter(
+            indexes.split(' ').filter_map(|index| self.epochs.get(index.parse::<usize>().ok()?)),
+        );
+        let is_over = |epoch: Epoch| ended.contains(&&epoch);
         self.tokens.iter().filter(|token| token.epoch().is_some_and(is_over)).for_each(Cancellation::cancel);
         Failure::Overdue("a write from a later epoch has committed".to_owned())
     }

@@ -111,7 +111,9 @@ impl Database {
                     if attempts == 1 || Instant::now() < deadline {
                         reason = failure.to_string();
                     }
-                    if query.is_shared && !may_have_committed && !matches!(failure, Failure::Overdue(_)) {
+                    // The callers that were overdue are left out of the second attempt, so that is worth making.
+                    let is_cause_removed = attempts == 1 && matches!(failure, Failure::Overdue(_));
+                    if query.is_shared && !may_have_committed && !is_cause_removed {
                         break;
                     }
                 }

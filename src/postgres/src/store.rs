@@ -24,10 +24,8 @@ use crate::query::{Param, Query, Response, get, get_u64, params, to_bigint, uuid
 const COLLECTION: &str = "select *, seq_at(id, purged_offset) as purged_seq from collections where id = $1";
 /// Finds fully purged rows that were left behind, for example because the purging process exited.
 const RECLAIMABLE: &str = "
-    select id from collections where purged_offset > 0 and exists (
-        select from batches
-        where collection = id and first_offset <= purged_offset
-            and first_offset + record_count - 1 <= purged_offset)";
+    select id from collections where purged_offset > 0 and purged_offset >= (
+        select first_offset + record_count - 1 from batches where collection = id order by first_offset limit 1)";
 /// The maximum number of rows deleted in one transaction.
 const MAX_RECLAIM_ROWS: i32 = 1_000;
 
@@ -232,8 +230,20 @@ impl Store {
 
     /// Deletes the rows of the given collections whose records have all been purged.
     pub(crate) async fn reclaim(&self, ids: Vec<Uuid>) -> Result<()> {
+        // A list fails if one of its collections stays locked.
+        if ids.len() > 1 && self.delete_purged_rows(ids.clone()).await.is_ok() {
+            return Ok(());
+        }
+        for id in ids {
+            self.delete_purged_rows(vec![id]).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_purged_rows(&self, ids: Vec<Uuid>) -> Result<()> {
+        let sql = "select * from delete_purged_batches($1, $2)";
         let query =
-            Query::maintenance("select * from delete_purged_batches($1, $2)", params![ids, MAX_RECLAIM_ROWS]);
+            Query { is_shared: ids.len() > 1, ..Query::maintenance(sql, params![ids, MAX_RECLAIM_ROWS]) };
         while self.database.call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
         Ok(())
     }

@@ -126,7 +126,8 @@ impl AppendQueue {
         let response = self.store.database.call_idempotent(query, deadline).await;
         drop(permit);
         let may_have_committed = matches!(response, Ok(_) | Err(Error::OutcomeUnknown { .. }));
-        if !may_have_committed && group.len() > 1 && Instant::now() < deadline {
+        if !may_have_committed && group.len() > 1 && group.iter().any(|part| Instant::now() < part.deadline())
+        {
             self.spawn_commit(group.split_off(group.len() / 2), None);
             self.spawn_commit(group, None);
             return;

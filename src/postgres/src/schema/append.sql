@@ -253,6 +253,15 @@ begin
     return report_list(newest, results);
 end $$;
 
+-- Returns the last SeqId up to `seq` that a collection is not known to have lost. Damage to that collection is reported
+-- to its own users, and must not fail the appends to others.
+create function last_kept_seq(target uuid, seq bigint) returns bigint language plpgsql stable as $$
+begin
+    return previous_seq_at(target, seq);
+exception when data_corrupted or index_corrupted then
+    return seq;
+end $$;
+
 -- Appends batches to the distinct collections `targets`, and returns the outcome of each batch.
 create function append_batches(
     targets uuid[], caller_id uuid, request bigint, may_wait boolean,
@@ -266,7 +275,7 @@ declare
     states collections[] := lock_collections(targets, may_wait);
     -- The condition only saves the lookup.
     kept_seq bigint := case when (states[1].id, states[1].newest_seq) = (known_collection, known_seq) then known_seq
-        else previous_seq_at(known_collection, known_seq) end;
+        else last_kept_seq(known_collection, known_seq) end;
     results outcome[];
 begin
     if kept_seq < known_seq then

@@ -27,13 +27,14 @@ begin
 end $$;
 
 -- Runs at the end of every write, with the epochs of the writers on whose behalf it is made, in descending
--- order. Fails if one of them has committed in a later epoch.
+-- order. Fails if any of them has committed in a later epoch. The error's detail lists their indexes, from 0.
 --
 -- The locks last until the commit, so a write that passes commits before any write from a later epoch. They
 -- are taken last, so that a write that is merely slow or blocked does not hold up its successors.
 create function check_epochs(writers uuid[], numbers bigint[]) returns boolean language plpgsql as $$
 declare
     highest bigint;
+    ended int[];
 begin
     for i in 1 .. cardinality(writers) loop
         if numbers[i] > 0 then
@@ -48,9 +49,12 @@ begin
         perform pg_advisory_xact_lock_shared(uuid_hash_extended(writers[i], 0));
         select number into highest from epochs where writer = writers[i];
         if highest > numbers[i] then
-            raise 'a write from a later epoch has committed' using errcode = 'SL002', detail = i - 1;
+            ended := ended || i - 1;
         end if;
     end loop;
+    if ended is not null then
+        raise 'a write from a later epoch has committed' using errcode = 'SL002', detail = array_to_string(ended, ' ');
+    end if;
     return true;
 end $$;
 

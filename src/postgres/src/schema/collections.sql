@@ -25,8 +25,8 @@ end $$;
 
 -- Creates the missing rows, and returns whether it has created any.
 --
--- An insert cannot skip a row that another transaction is inserting, and a fork can take minutes. The function then
--- gives up, and creates nothing.
+-- An insert cannot skip a row that another transaction is inserting, and a fork can take minutes. After a short wait, the
+-- function therefore tries each row by itself, and leaves such rows out.
 create function try_create_collections(targets uuid[]) returns boolean language plpgsql set lock_timeout = '5ms' as $$
 begin
     insert into collections (id)
@@ -34,7 +34,10 @@ begin
     on conflict do nothing;
     return found;
 exception when lock_not_available then
-    return false;
+    if cardinality(targets) = 1 then
+        return false;
+    end if;
+    return (select count(*) > 0 from unnest(targets) target where try_create_collections(array[target]));
 end $$;
 
 -- Locks and returns the row of each target, creating it if necessary. An entry is null if the row is not available.

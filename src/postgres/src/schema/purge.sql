@@ -142,13 +142,15 @@ declare
     ids uuid[];
     sizes bigint[];
     purged_rows tid[] := array(
-        select row_id from collections, lateral (
-            select ctid as row_id from batches
-            where collection = id and first_offset <= purged_offset
-                and first_offset + record_count - 1 <= purged_offset
-            order by first_offset limit max_rows
-        ) purged
-        where id = any(targets) limit max_rows);
+        select row_id from unnest(targets) target,
+            lateral (select purged_offset from collections where id = target offset 0) own,
+            lateral (
+                select ctid as row_id from batches
+                where collection = target and first_offset <= purged_offset
+                    and first_offset + record_count - 1 <= purged_offset
+                order by first_offset limit max_rows
+            ) purged
+        limit max_rows);
 begin
     -- The calling statement's snapshot keeps vacuum from reusing the row IDs.
     with deleted as (
@@ -156,9 +158,12 @@ begin
     )
     select array_agg(collection), array_agg(bytes) into ids, sizes
     from (select collection, sum(size) as bytes from deleted group by collection) sums;
-    -- The collections are locked last, so that appends do not wait for the deletion.
+    -- The collections are locked last, so that appends do not wait for the deletion. A list keeps some of them locked
+    -- while it waits for another, so it gives up soon.
+    if cardinality(ids) > 1 then
+        set local lock_timeout = '100ms';
+    end if;
     perform from collections where id = any(ids) order by id for no key update;
-    update collections set stored_bytes = stored_bytes - size
-    from unnest(ids, sizes) deleted (collection, size) where id = collection;
+    update collections set stored_bytes = stored_bytes - sizes[array_position(ids, id)] where id = any(ids);
     return cardinality(purged_rows);
 end $$;

@@ -2,11 +2,11 @@
 
 use std::sync::mpsc;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use stratalog::ingest::Ingest;
 use stratalog::internal::{Advance, CursorUpdate, PageLimits, PageRequest, Save, Saved};
-use stratalog::{LogOffset, ProducerId, Retention, SeqId, Start, StreamId, SubscribeOptions};
+use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, Start, StreamId, SubscribeOptions};
 use testkit::{TIMEOUT, idempotent, wait_until};
 
 use crate::daemon::Daemon;
@@ -209,6 +209,23 @@ fn append_and_consume(ingest: &Ingest, sequence: u64) {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn plans_for_empty_tables_stay_fast_for_full_ones() {
+    check_plans(1, append_and_consume);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn plans_that_cover_all_collections_stay_linear() {
+    check_plans(50, |ingest, _| {
+        ingest.submit_embedding(A, &record("a")).unwrap();
+        ingest.backlogs("c", 1).unwrap();
+        ingest.compact(&CompactOptions::new()).unwrap();
+        ingest.apply_retention(&Retention::new().max_age(Duration::from_hours(1))).unwrap();
+    });
+}
+
+/// Runs `work` ten times on a new log, and three times after many tenants have been added. It must read fewer than
+/// `rows_per_tenant` in total.
+fn check_plans(rows_per_tenant: u64, work: fn(&Ingest, u64)) {
     const TENANTS: u64 = 10_000;
     let server = PrivateServer::start();
     server.set("autovacuum", "off");
@@ -222,23 +239,23 @@ fn plans_for_empty_tables_stay_fast_for_full_ones() {
             if sequence == analyzed_before {
                 server.sql("vacuum analyze");
             }
-            append_and_consume(&ingest, sequence);
+            work(&ingest, sequence);
         }
         server.sql(&format!(
             "set search_path = {schema};
-            with tenants as (select gen_random_uuid() as id from generate_series(1, {TENANTS})),
-                a as (insert into collections (id, next_offset, has_records) select id, 2, true from tenants),
+            with tenants as (select gen_random_uuid() as id, (select read_clock()) as micros from generate_series(1, {TENANTS})),
+                a as (insert into collections (id, next_offset, purged_offset, has_records) select id, 3, 1, true from tenants),
                 b as (insert into spans select id, 1, 0, 0, now(), '' from tenants),
-                c as (insert into batches select id, 1, 1, 0, 0, 'x', false from tenants),
+                c as (insert into batches select id, 2, 1, micros, micros, 'x', false from tenants),
                 d as (insert into cursors select id, 'c', 0, 0 from tenants),
                 e as (insert into attributes select id, 'owner', '' from tenants),
-                f as (insert into requests select id, 1, '', 0 from tenants)
-            insert into epochs select id, 1, 0 from tenants"
+                f as (insert into requests select id, 1, '', micros from tenants)
+            insert into epochs select id, 1, micros from tenants"
         ));
-        (11..=13).for_each(|sequence| append_and_consume(&ingest, sequence));
+        (11..=13).for_each(|sequence| work(&ingest, sequence));
         ingest.close().unwrap();
         let rows = server.statistic(ROWS_READ) - before;
-        assert!(rows < TENANTS, "{schema}: {rows} rows were read");
+        assert!(rows < rows_per_tenant * TENANTS, "{schema}: {rows} rows were read");
     }
 }
 

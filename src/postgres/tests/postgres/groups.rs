@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use stratalog::ingest::{Error, Ingest, PendingAppend};
 use stratalog::internal::{Cancellation, Epoch};
 use stratalog::{
-    Condition, Error as LogError, ErrorKind, LogOffset, ProducerId, Retention, Start, StreamId,
-    SubscribeOptions,
+    CompactOptions, Condition, Error as LogError, ErrorKind, LogOffset, ProducerId, Retention, Start,
+    StreamId, SubscribeOptions,
 };
 use testkit::{TIMEOUT, conditional, idempotent, spawn_with, wait_until, with_timeout};
 
@@ -109,6 +109,34 @@ fn locked_and_forked_collections_do_not_stall_the_others() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn collection_that_is_being_created_is_the_only_one_skipped() {
+    let schema = schema();
+    open(&schema);
+    let creation = Transaction::begin(&format!("insert into {schema}.collections (id) values ('{B}')"));
+    assert_eq!(sql(&address(), &append_statement(&schema)), "{done,locked}");
+    creation.commit();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn deletion_of_rows_waits_for_a_locked_collection_alone() {
+    let schema = schema();
+    let ingest = options(&schema).deadline(None).connect(&address()).unwrap();
+    for id in [A, B] {
+        assert_appended_at(vec![submit(&ingest, id)], 1);
+        sql(&address(), &format!("update {schema}.collections set purged_offset = 1 where id = '{id}'"));
+    }
+    let lock = Transaction::begin(&format!("update {schema}.collections set name = name where id = '{B}'"));
+    let compaction = spawn_with(&ingest, |ingest| ingest.compact(&CompactOptions::new()));
+    let remaining = || sql(&address(), &format!("select collection from {schema}.batches"));
+    wait_until("the other rows are deleted", || remaining() == B.to_string());
+    lock.commit();
+    compaction.join().unwrap().unwrap();
+    assert_eq!(remaining(), "");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn retention_waits_for_a_locked_collection_alone() {
     let schema = schema();
     let ingest = options(&schema).deadline(None).connect(&address()).unwrap();
@@ -166,6 +194,20 @@ fn corrupt_collections_do_not_fail_the_others() {
     assert_appended_at(vec![retried], 1);
 }
 
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn damage_to_the_collection_of_the_previous_append_does_not_fail_the_next() {
+    let schema = schema();
+    let ingest = open(&schema);
+    assert_appended_at(vec![submit(&ingest, B)], 1);
+    let damage = format!(
+        "create or replace function {schema}.previous_seq_at(target uuid, seq bigint) returns bigint
+        language plpgsql as $$ begin raise data_corrupted; end $$"
+    );
+    sql(&address(), &damage);
+    assert_appended_at(vec![submit(&ingest, A)], 1);
+}
+
 /// Makes the server run `statement` for each new row. Returns a function that counts the attempts to append to `A`.
 fn count_attempts(schema: &str, statement: &str) -> impl Fn() -> u32 + use<> {
     sql(&address(), &format!("create sequence {schema}.attempts"));
@@ -195,26 +237,27 @@ fn tiny_deadline_does_not_roll_the_others_back() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn client_that_keeps_cancelling_costs_the_others_one_retry() {
+fn clients_that_keep_cancelling_cost_the_others_one_retry() {
     let schema = schema();
     let ingest = open(&schema);
     let attempts = count_attempts(&schema, "null");
     // Each cancellation ends an epoch. The service learns of only some of them in time.
     let submit_in_epoch = |number| {
-        let token = Cancellation::default().in_epoch(Some(Epoch { writer: 1, number }));
+        let token = Cancellation::default().in_epoch(Some(Epoch { writer: u128::from(number % 10), number }));
         let pending = token.scope(|| submit(&ingest, B));
-        if number % 2 == 0 {
+        if number < 10 {
             token.cancel();
         }
         pending
     };
     let (mut abandoned, other) =
         together(&schema, &ingest, || (Vec::from_iter((0..50).map(submit_in_epoch)), submit(&ingest, A)));
-    assert_appended_at(vec![other, abandoned.pop().unwrap()], 1);
+    assert_appended_at(vec![other], 1);
+    abandoned.split_off(40).into_iter().for_each(|wanted| _ = wanted.wait().unwrap());
     for pending in abandoned {
         assert!(matches!(pending.wait(), Err(Error::Log(LogError::Cancelled))));
     }
-    assert_eq!((attempts(), contents(&ingest, B).len()), (2, 1));
+    assert_eq!((attempts(), contents(&ingest, B).len()), (2, 10));
 }
 
 #[test]

@@ -203,7 +203,7 @@ pub(crate) fn together<T>(schema: &str, ingest: &Ingest, submit: impl FnOnce() -
 /// Returns one attempt of a request that appends to `A` and `B`, which selects the statuses of the two batches.
 pub(crate) fn append_statement(schema: &str) -> String {
     format!(
-        "set local search_path = {schema};
+        "set local search_path = {schema}; set local synchronous_commit = on;
         select statuses from append_batches(
             '{{{A}, {B}}}', caller_id => '{A}', request => 1, may_wait => false, payload => 'ab',
             parts => array['({A},,1,1,1,1)', '({B},,2,2,2,2)']::part_input[],

@@ -26,6 +26,8 @@ use crate::throttle::Throttle;
 const MAX_ATTEMPTS: usize = 4;
 /// After a restart, every collection needs a fence. They take turns, so that none times out between its two calls.
 const MAX_CONCURRENT: usize = sysdb::MAX_CALLS / 2;
+/// A lookup in a database occupies a thread, and the other calls need their half of tokio's 512.
+const MAX_LOOKUPS: usize = 256;
 /// The number of unregistered collections to remember.
 const MAX_UNREGISTERED: usize = 100_000;
 
@@ -47,6 +49,7 @@ pub(super) struct Fences {
     reconciler: Arc<Reconciler>,
     tasks: Tasks<StreamId, RpcResult<Registration>>,
     turns: Semaphore,
+    lookups: Arc<Semaphore>,
     /// Any later version completes an unfinished fence. Pushes that keep failing therefore do not keep raising the
     /// version, which would fail every compaction.
     unfinished: Mutex<HashMap<StreamId, Begun>>,
@@ -61,6 +64,7 @@ impl Fences {
             state: Arc::clone(&reconciler.state),
             tasks: Tasks::new(reconciler.state.shutdown.clone()),
             turns: Semaphore::new(MAX_CONCURRENT),
+            lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)),
             unfinished: Mutex::default(),
             unregistered: Mutex::default(),
             warnings: Throttle::default(),
@@ -235,6 +239,11 @@ impl Fences {
     }
 
     async fn read(&self, id: StreamId) -> RpcResult<View> {
-        self.state.lookup(move |state| Ok(View::read(&state.ingest, id)?)).await
+        let permit = Arc::clone(&self.lookups).acquire_owned().await;
+        let read = move |state: &State| {
+            let _permit = permit;
+            Ok(View::read(&state.ingest, id)?)
+        };
+        self.state.lookup(read).await
     }
 }

@@ -10,7 +10,8 @@ use stratalog::ingest::{self, IngestOptions};
 use stratalog::storage::MemoryStorage;
 use stratalog::{LogOffset, SeqId, StreamId};
 use stratalog_service::chroma::*;
-use stratalog_service::v1::SubmitRequest;
+use stratalog_service::v1::submit_outcome::Outcome;
+use stratalog_service::v1::{Producer, SubmitRequest};
 use stratalog_service::{COMPACTION_CURSOR, Config};
 use testkit::faults::FaultyStorage;
 use testkit::{TIMEOUT, wait_until};
@@ -498,6 +499,39 @@ async fn only_the_first_append_to_an_unknown_id_needs_the_system_database() {
     append(&id).await.unwrap();
     append(&StreamId::named("notes").to_string()).await.unwrap();
     assert_rejected(append(&new_id()).await, Code::Unavailable, "chroma_sysdb");
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_of_a_stream_keep_their_order_behind_a_slow_lookup() {
+    let chroma = Chroma::start();
+    let service = serve(&TestLog::new(), &chroma).await;
+    *chroma.fault.lock() = Fault::Slow(Duration::from_millis(200));
+    let named = StreamId::named("notes").to_string();
+    // The producer's sequence numbers make a batch fail if it overtakes another.
+    let request = |collection: &str, sequence| SubmitRequest {
+        collection: collection.into(),
+        operations: vec![record(0)],
+        producer: Some(Producer { id: vec![1; 16].into(), sequence, input_position: 0 }),
+        ..Default::default()
+    };
+    let expired = SubmitRequest { timeout_ms: Some(0), ..request(&named, 4) };
+    let requests = [
+        request(&chroma.create(), 1),
+        request(&named, 2),
+        request("invalid", 3),
+        request(&named, 3),
+        expired,
+        request(&named, 4),
+    ];
+    let call = service.ingest_client().await.submit_all(tokio_stream::iter(requests)).await;
+    let mut outcomes = call.unwrap().into_inner();
+    for is_accepted in [true, true, false, true] {
+        let outcome = outcomes.message().await.unwrap().unwrap().outcome;
+        assert_eq!(matches!(outcome, Some(Outcome::Submitted(_))), is_accepted, "{outcome:?}");
+    }
+    assert_eq!(outcomes.message().await.unwrap_err().code(), Code::DeadlineExceeded);
+    assert_eq!(service.ingest.collection("notes").log_offsets().unwrap().end, LogOffset(3));
     service.shutdown().await;
 }
 

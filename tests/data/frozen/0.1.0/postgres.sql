@@ -288,7 +288,7 @@ declare
     states collections[] := lock_collections(targets, may_wait);
     -- The condition only saves the lookup.
     kept_seq bigint := case when (states[1].id, states[1].newest_seq) = (known_collection, known_seq) then known_seq
-        else previous_seq_at(known_collection, known_seq) end;
+        else last_kept_seq(known_collection, known_seq) end;
     results outcome[];
 begin
     if kept_seq < known_seq then
@@ -407,6 +407,7 @@ CREATE FUNCTION stratalog.check_epochs(writers uuid[], numbers bigint[]) RETURNS
     AS $$
 declare
     highest bigint;
+    ended int[];
 begin
     for i in 1 .. cardinality(writers) loop
         if numbers[i] > 0 then
@@ -421,9 +422,12 @@ begin
         perform pg_advisory_xact_lock_shared(uuid_hash_extended(writers[i], 0));
         select number into highest from epochs where writer = writers[i];
         if highest > numbers[i] then
-            raise 'a write from a later epoch has committed' using errcode = 'SL002', detail = i - 1;
+            ended := ended || i - 1;
         end if;
     end loop;
+    if ended is not null then
+        raise 'a write from a later epoch has committed' using errcode = 'SL002', detail = array_to_string(ended, ' ');
+    end if;
     return true;
 end $$;
 
@@ -753,13 +757,15 @@ declare
     ids uuid[];
     sizes bigint[];
     purged_rows tid[] := array(
-        select row_id from collections, lateral (
-            select ctid as row_id from batches
-            where collection = id and first_offset <= purged_offset
-                and first_offset + record_count - 1 <= purged_offset
-            order by first_offset limit max_rows
-        ) purged
-        where id = any(targets) limit max_rows);
+        select row_id from unnest(targets) target,
+            lateral (select purged_offset from collections where id = target offset 0) own,
+            lateral (
+                select ctid as row_id from batches
+                where collection = target and first_offset <= purged_offset
+                    and first_offset + record_count - 1 <= purged_offset
+                order by first_offset limit max_rows
+            ) purged
+        limit max_rows);
 begin
     -- The calling statement's snapshot keeps vacuum from reusing the row IDs.
     with deleted as (
@@ -767,10 +773,13 @@ begin
     )
     select array_agg(collection), array_agg(bytes) into ids, sizes
     from (select collection, sum(size) as bytes from deleted group by collection) sums;
-    -- The collections are locked last, so that appends do not wait for the deletion.
+    -- The collections are locked last, so that appends do not wait for the deletion. A list keeps some of them locked
+    -- while it waits for another, so it gives up soon.
+    if cardinality(ids) > 1 then
+        set local lock_timeout = '100ms';
+    end if;
     perform from collections where id = any(ids) order by id for no key update;
-    update collections set stored_bytes = stored_bytes - size
-    from unnest(ids, sizes) deleted (collection, size) where id = collection;
+    update collections set stored_bytes = stored_bytes - sizes[array_position(ids, id)] where id = any(ids);
     return cardinality(purged_rows);
 end $$;
 
@@ -1034,6 +1043,20 @@ CREATE FUNCTION stratalog.known_offset_in(newest stratalog.spans, seq bigint) RE
         else 0
     end
 $$;
+
+
+--
+-- Name: last_kept_seq(uuid, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.last_kept_seq(target uuid, seq bigint) RETURNS bigint
+    LANGUAGE plpgsql STABLE
+    AS $$
+begin
+    return previous_seq_at(target, seq);
+exception when data_corrupted or index_corrupted then
+    return seq;
+end $$;
 
 
 --
@@ -1893,7 +1916,10 @@ begin
     on conflict do nothing;
     return found;
 exception when lock_not_available then
-    return false;
+    if cardinality(targets) = 1 then
+        return false;
+    end if;
+    return (select count(*) > 0 from unnest(targets) target where try_create_collections(array[target]));
 end $$;
 
 
