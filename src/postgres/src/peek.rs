@@ -2,6 +2,7 @@
 //!
 //! A lookup never joins a query that has started, and so sees every commit that preceded the call.
 
+use std::iter;
 use std::sync::Arc;
 
 use stratalog::ingest::Result;
@@ -58,17 +59,14 @@ impl PeekQueue {
 
 async fn dispatch(store: Arc<Store>, mut queue: mpsc::Receiver<Lookup>) {
     let pipeline = Pipeline::new(store.database.pool.capacity.div_ceil(4));
-    loop {
-        let (turn, progress) = pipeline.next_turn().await;
-        let mut lookups = Vec::new();
-        let count = queue.recv_many(&mut lookups, MAX_LIST_LEN).await;
-        if count == 0 {
-            return;
+    while let Some(first) = queue.recv().await {
+        let turn = pipeline.next_turn().await;
+        let others = iter::from_fn(|| queue.try_recv().ok());
+        let lookups = Vec::from_iter(iter::once(first).chain(others).take(MAX_LIST_LEN));
+        if lookups.len() == MAX_LIST_LEN {
+            pipeline.note_full();
         }
         store.runtime.spawn(answer(Arc::clone(&store), lookups, turn));
-        if count < MAX_LIST_LEN {
-            progress.wait().await;
-        }
     }
 }
 

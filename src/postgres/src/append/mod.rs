@@ -78,24 +78,25 @@ impl AppendQueue {
         }
     }
 
-    /// Starts a transaction whenever the previous one has ended, was full or is taking long, until no batch is ready.
+    /// Starts transactions at the pace of the pipeline, until no batch is ready.
     async fn dispatch(self: Arc<Self>) {
         loop {
-            let (turn, progress) = self.pipeline.next_turn().await;
-            let Some((group, is_full)) = self.next_group() else { return };
+            let turn = self.pipeline.next_turn().await;
+            let (group, has_more) = self.next_group();
             self.spawn_commit(group, Some(turn));
-            if !is_full {
-                progress.wait().await;
+            if !has_more {
+                return;
             }
+            self.pipeline.note_full();
         }
     }
 
-    /// Takes the next group, and also returns whether any collection did not fit. `None` ends the dispatch.
-    fn next_group(&self) -> Option<(Vec<Part>, bool)> {
+    /// Takes the next group, and also returns whether any collection is still ready. If none is, the dispatch must end.
+    fn next_group(&self) -> (Vec<Part>, bool) {
         let mut state = self.state.lock();
         let group = state.waiting.take_group();
-        state.is_dispatching = !group.is_empty();
-        state.is_dispatching.then(|| (group, state.waiting.has_ready()))
+        state.is_dispatching = state.waiting.has_ready();
+        (group, state.is_dispatching)
     }
 
     fn spawn_commit(self: &Arc<Self>, group: Vec<Part>, mut turn: Option<Turn>) {

@@ -13,7 +13,7 @@ use crate::payload::{self, TARGET_ROW_BYTES};
 use crate::query::{Query, params, to_bigint, uuid};
 
 /// The arrays of rows are sent as text. Their binary form needs the IDs of their types, which a restore changes, and
-/// assembling them from an array for each field would cost the server about a tenth of a small append.
+/// assembling them from an array for each field would add eighteen parameters.
 const APPEND: &str = "
     select * from append_batches(
         targets => $1, caller_id => $2, request => $3, may_wait => $4, payload => $5,
