@@ -226,7 +226,11 @@ fn delayed_attempt_of_cancelled_batch_writes_nothing() {
 /// and then closes the connection.
 fn start_failing_proxy(severity: &str, code: &str) -> String {
     let fields = format!("S{severity}\0V{severity}\0C{code}\0Minjected\0\0");
-    let error = [b"E", &(fields.len() as u32 + 4).to_be_bytes()[..], fields.as_bytes()].concat();
+    start_garbling_proxy([b"E", &(fields.len() as u32 + 4).to_be_bytes()[..], fields.as_bytes()].concat())
+}
+
+/// Like [`start_failing_proxy`], but responds with any message of the protocol.
+fn start_garbling_proxy(error: Vec<u8>) -> String {
     let error = Arc::new(Mutex::new(Some(error)));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let host = address().split(['@', '/']).nth(3).unwrap().to_owned();
@@ -281,8 +285,19 @@ fn write_is_retried_after_an_error_that_ends_the_session() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn group_whose_response_is_lost_is_written_once() {
+    assert_group_is_written_once(&start_failing_proxy("FATAL", "57P01"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn group_whose_response_is_garbled_is_written_once() {
+    let close_complete = b"3\0\0\0\x04";
+    assert_group_is_written_once(&start_garbling_proxy(close_complete.to_vec()));
+}
+
+fn assert_group_is_written_once(url: &str) {
     let schema = schema();
-    let ingest = options(&schema).connect(&start_failing_proxy("FATAL", "57P01")).unwrap();
+    let ingest = options(&schema).connect(url).unwrap();
     let submit = |n| (collection(n), ingest.collection(collection(n)).submit(&[record(ABANDONED)]).unwrap());
     let pending = together(&schema, &ingest, || [1, 1, 2, 3, 3].map(submit));
     for ((id, pending), offset) in pending.into_iter().zip([1, 2, 1, 1, 2]) {

@@ -206,6 +206,17 @@ fn damage_to_the_collection_of_the_previous_append_does_not_fail_the_next() {
     );
     sql(&address(), &damage);
     assert_appended_at(vec![submit(&ingest, A)], 1);
+
+    // SeqId 1 precedes the server's start, so a restore may have lost it.
+    let check = format!(
+        "set search_path = {schema};
+        do $$ begin
+            perform last_kept_seq('{B}', 1);
+            raise 'the damage has hidden a possible loss';
+        exception when data_corrupted then
+        end $$"
+    );
+    sql(&address(), &check);
 }
 
 /// Makes the server run `statement` for each new row. Returns a function that counts the attempts to append to `A`.

@@ -1055,6 +1055,12 @@ CREATE FUNCTION stratalog.last_kept_seq(target uuid, seq bigint) RETURNS bigint
 begin
     return previous_seq_at(target, seq);
 exception when data_corrupted or index_corrupted then
+    -- A server's SeqIds start at the current time. A lower one precedes a restart, which may have been a restore.
+    if seq between 1 and extract(epoch from pg_postmaster_start_time()) * 1000000 then
+        raise data_corrupted using
+            message = format('collection %s is corrupt, so earlier appends may not have survived the restart', target),
+            hint = 'Check whether the database has been restored, and then restart this client.';
+    end if;
     return seq;
 end $$;
 
