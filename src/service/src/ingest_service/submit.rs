@@ -1,5 +1,7 @@
 //! Handles `Submit` and `SubmitAll`.
 
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -161,10 +163,14 @@ async fn enqueue_all(
             biased;
             () = tx.closed() => return Ok(()),
             () = state.shutdown.cancelled(), if end.is_none() => end = Some(Err(shutting_down())),
-            Some((batch, prepared)) = preparing.next() => {
+            Some(first) = preparing.next() => {
                 drop(room);
-                let prepared: Result<_, Status> = prepared;
-                enqueue_received(&state, &hooks, batch, prepared?, &tx).await?;
+                let mut ready: VecDeque<(_, Result<_, Status>)> = [first].into();
+                while let Some((batch, prepared)) = ready.pop_front() {
+                    let enqueue = enqueue_received(&state, &hooks, batch, prepared?, &tx);
+                    // A lookup that is not polled would keep its permit from other calls.
+                    collect_during(enqueue, &mut preparing, &mut ready).await?;
+                }
             }
             request = requests.next(), if end.is_none() && room.is_some() => {
                 let receive = |request| Received::new(request, &token, room.unwrap_or_default());
@@ -177,6 +183,22 @@ async fn enqueue_all(
         }
     }
     end.unwrap_or(Ok(()))
+}
+
+/// Awaits `future`, and meanwhile adds the results of `others` to `results`.
+async fn collect_during<T, F: Future>(
+    future: impl Future<Output = T>,
+    others: &mut FuturesOrdered<F>,
+    results: &mut VecDeque<F::Output>,
+) -> T {
+    let mut future = pin!(future);
+    loop {
+        tokio::select! {
+            biased;
+            output = &mut future => return output,
+            Some(result) = others.next() => results.push_back(result),
+        }
+    }
 }
 
 /// Enqueues a batch of a stream, and passes it on to the response stream. An error ends the stream.
