@@ -31,7 +31,7 @@ async fn main() -> Result<()> {
     let collection = ingest.collection(COLLECTION);
     let pull = collection.pull(Start::cursor(CURSOR))?;
 
-    let consumer = tokio::spawn(consume(collection.clone(), pull.into_stream()));
+    let consumer = tokio::spawn(consume(pull.into_stream()));
     produce(&collection).await?;
     consumer.await??;
 
@@ -52,7 +52,7 @@ async fn produce(collection: &Collection) -> Result<()> {
     Ok(())
 }
 
-async fn consume(collection: Collection, mut batches: BatchStream) -> Result<()> {
+async fn consume(mut batches: BatchStream) -> Result<()> {
     let mut progress = tokio::time::interval(Duration::from_secs(1));
     let mut records = 0;
     let mut bytes = 0;
@@ -69,8 +69,9 @@ async fn consume(collection: Collection, mut batches: BatchStream) -> Result<()>
             records += 1;
             bytes += entry.record.embedding().map_or(0, |embedding| embedding.as_bytes().len());
         }
-        collection.cursor(CURSOR).advance_async(batches.seq_id()).await?;
+        batches.acknowledge().await?;
     }
+    batches.save().await?;
     println!("consumed {records} records with {bytes} bytes of embeddings");
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::error::{CliError, Exit};
 use crate::formatting::{hex, utc};
 use crate::output::{self, Output};
 use crate::parse;
-use crate::reader::{self, RecordReader, Start};
+use crate::reader::{self, Coverage, RecordReader, Start};
 use crate::target::LogOperand;
 
 /// The human-readable form of the `unix_micros` field. `ingest` does not read it.
@@ -191,6 +191,8 @@ pub(crate) struct RecordPrinter<'a> {
     reached_until: bool,
     last_skipped: Option<Error>,
     exit: Exit,
+    /// Set if the output has to be a complete copy.
+    coverage: Option<Coverage>,
 }
 
 impl<'a> RecordPrinter<'a> {
@@ -214,7 +216,24 @@ impl<'a> RecordPrinter<'a> {
             reached_until: false,
             last_skipped: None,
             exit: Exit::Success,
+            coverage: None,
         })
+    }
+
+    /// Sets the records that [`check_complete`](Self::check_complete) requires.
+    pub(crate) fn expecting(self, coverage: Option<Coverage>) -> Self {
+        RecordPrinter { coverage, ..self }
+    }
+
+    /// Fails if expected records were not printed, unless a loss has already been reported.
+    pub(crate) fn check_complete(&self) -> Result<(), CliError> {
+        if self.last_skipped.is_some() || self.coverage.as_ref().is_none_or(Coverage::is_complete) {
+            return Ok(());
+        }
+        Err(CliError::failed(
+            "the output is incomplete, because records were purged or lost before they were printed",
+        )
+        .help("for a complete copy of a busy log, take a snapshot; `--skip-purged` accepts the gaps"))
     }
 
     /// Returns the command's exit code, which reports any corruption that was skipped.
@@ -314,6 +333,9 @@ impl<'a> RecordPrinter<'a> {
             self.formatter.names = Names::load(self.log, None)?;
         }
         self.printed += 1;
+        if let Some(coverage) = &mut self.coverage {
+            coverage.add(record);
+        }
         out.bytes(self.formatter.line(record)?)
     }
 

@@ -352,6 +352,27 @@ def test_export_with_a_gap_keeps_its_file_but_fails():
     assert pq.read_table("out.parquet")["id"].to_pylist() == ["first", "last"]
 
 
+@pytest.mark.parametrize("flags", ["", "--collection a"])
+def test_export_that_a_purge_overtakes_replaces_nothing(flags):
+    # Each run of the command starts a segment, which the purge can remove before the export opens it.
+    for start in range(3):
+        write({"id": np.arange(start, start + 100_000)})
+        run(f"{INGEST} --collection a")
+    last = json.loads(run("tail log -n 1"))["seq_id"]
+    Path("out.parquet").write_text("the previous export")
+    command = [STRATALOG, *f"export log -o out.parquet --force {flags}".split()]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        while not any(Path().glob(".stratalog-export-*")):
+            assert process.poll() is None
+        process.send_signal(signal.SIGSTOP)
+        try:
+            run(f"purge log --collection a --to {last - 1}")
+        finally:
+            process.send_signal(signal.SIGCONT)
+        assert "was not replaced" in process.stderr.read()
+    assert (process.returncode, Path("out.parquet").read_text()) == (1, "the previous export")
+
+
 def test_export_cannot_damage_a_log_or_widen_permissions():
     ingest({"id": [1]})
     for path in [*Path("log").iterdir(), "log/new.parquet"]:

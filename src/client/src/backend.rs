@@ -196,20 +196,12 @@ impl Backend for RemoteBackend {
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<PendingAppend> {
-        let (response, receipt) = self.send(collection, batch, options)?;
-        // The caller's waker may block on another batch, so it must not run on the submit stream's task.
-        let (tx, rx) = oneshot::channel();
-        self.rpc.runtime.spawn(async move {
-            if let Ok(result) = response.await {
-                task::block_in_place(|| drop(tx.send(result)));
-            }
-        });
+        let (rx, receipt) = self.send(collection, batch, options)?;
         Ok(PendingAppend::new(task::unconstrained(self.complete(collection.id(), rx, receipt))))
     }
 
     fn append(&self, collection: &StreamName, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        let (rx, receipt) = self.send(collection, batch, options)?;
-        self.rpc.runtime.wait(self.complete(collection.id(), rx, receipt))
+        self.rpc.runtime.wait(async { self.submit(collection, batch, options)?.await })
     }
 
     fn queue_usage(&self) -> (u64, u64) {

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use backon::Retryable as _;
 use stratalog::ingest::{Error, Result};
+use stratalog::internal::avoid_standard_descriptors;
 use stratalog::stats::SnapshotReport;
 use stratalog::{Error as LogError, Log};
 use stratalog_proto::status;
@@ -45,7 +46,7 @@ fn check_empty(target: &Path) -> Result<()> {
 }
 
 fn lock(directory: &Path) -> Option<File> {
-    File::open(directory).ok().filter(|file| file.try_lock().is_ok())
+    avoid_standard_descriptors(|| File::open(directory)).ok().filter(|file| file.try_lock().is_ok())
 }
 
 /// Removes the downloads of killed processes whose paths differ from `path` only in the random suffix.
@@ -123,7 +124,9 @@ async fn download(rpc: &RpcClient, download_dir: &Path) -> Result<()> {
             }
             let path = download_dir.join(&part.file);
             let mode = (part.mode | 0o600) & 0o666;
-            let file = File::options().write(true).create_new(true).mode(mode).open(&path);
+            let file = avoid_standard_descriptors(|| {
+                File::options().write(true).create_new(true).mode(mode).open(&path)
+            });
             let file = file.map_err(|error| io_error(&path, error))?;
             current = Some((path, file));
         }

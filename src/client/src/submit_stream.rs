@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use stratalog::ingest::{Error, Result};
-use stratalog::internal::{Cancellation, Epoch};
+use stratalog::internal::{Cancellation, Epoch, as_waker};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
 use stratalog_proto::{INSTANCES_HEADER, epoch, status};
@@ -131,7 +131,7 @@ impl InFlightBatch {
 /// Reports the result of a batch.
 fn finish((tx, permit): (oneshot::Sender<Result<Appended>>, Permit), result: Result<Appended>) {
     permit.finish(result.as_ref().err());
-    let _ = tx.send(result);
+    as_waker(|| drop(tx.send(result)));
 }
 
 /// How an open stream ended, and whether any batch completed on it.

@@ -11,7 +11,7 @@ use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_proto::v1::{WatchRequest, WatchResponse};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::{task, time};
+use tokio::time;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::rpc::{self, RpcClient};
@@ -196,10 +196,7 @@ impl Watcher {
             let is_open = tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => {
-                        // This wakes consumers, whose wakers must not block the runtime's only worker.
-                        let is_valid = task::block_in_place(|| self.apply(response));
-                        // If the runtime was closed meanwhile, this ends the task before its timers can panic.
-                        task::yield_now().await;
+                        let is_valid = self.apply(response);
                         made_progress = is_valid;
                         is_valid
                     }

@@ -230,7 +230,7 @@ impl Backend for PostgresBackend {
     }
 
     fn append(&self, collection: &StreamName, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        self.store.runtime.wait(self.submit(collection, batch, options)?)
+        self.store.runtime.wait(async { self.submit(collection, batch, options)?.await })
     }
 
     fn queue_usage(&self) -> (u64, u64) {

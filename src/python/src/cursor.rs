@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pyo3::prelude::*;
 use stratalog::ingest::{self, CollectionCursor};
-use stratalog::{SeqId, StreamId, StreamName};
+use stratalog::{SeqId, StreamName};
 
 use crate::handle::Handle;
 use crate::process::ProcessLocal;
@@ -14,12 +14,12 @@ pub(crate) type CursorTuple = (String, u64, u64);
 
 /// A cursor, which remembers that it was opened so that its advances cannot undo a later rollback.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Cursor(ProcessLocal<(CollectionCursor, StreamId, Arc<Handle>)>);
+pub(crate) struct Cursor(ProcessLocal<(CollectionCursor, Arc<Handle>)>);
 
 impl Cursor {
     pub(crate) fn new(handle: &Arc<Handle>, stream: &StreamName, name: String) -> Self {
         let cursor = handle.ingest.collection(stream).cursor(name);
-        Cursor(ProcessLocal::new((cursor, stream.id(), Arc::clone(handle))))
+        Cursor(ProcessLocal::new((cursor, Arc::clone(handle))))
     }
 
     fn run<T: Send + 'static>(
@@ -27,11 +27,8 @@ impl Cursor {
         py: Python<'_>,
         call: impl FnOnce(&CollectionCursor) -> ingest::Result<T> + Send + 'static,
     ) -> PyResult<T> {
-        let (cursor, stream, handle) = self.0.get()?.clone();
-        handle.run(py, move |handle| {
-            handle.followers.save(Some(stream));
-            call(&cursor)
-        })
+        let (cursor, handle) = self.0.get()?.clone();
+        handle.run(py, move |_| call(&cursor))
     }
 }
 

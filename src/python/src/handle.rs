@@ -11,7 +11,6 @@ use stratalog::{Appended, StreamId};
 use crate::batch::Batch;
 use crate::callback::Interrupt;
 use crate::errors::exception;
-use crate::follower::Followers;
 use crate::pending::Pending;
 use crate::pool::{self, Pool};
 use crate::store::Stream;
@@ -26,7 +25,6 @@ pub(crate) struct Handle {
     pub(crate) ingest: Ingest,
     /// Runs the reads of asynchronous code.
     pub(crate) reads: Pool,
-    pub(crate) followers: Followers,
     /// The streams with inline subscriptions. An entry expires when the last one ends.
     inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
     /// The results of `subscribe_all`, by ID. Dropping one waits for its callbacks, which need the GIL.
@@ -36,14 +34,7 @@ pub(crate) struct Handle {
 impl Handle {
     pub(crate) fn new(ingest: Ingest) -> PyResult<Arc<Self>> {
         let reads = Pool::new(MAX_READ_THREADS)?;
-        let followers = Followers::new(ingest.log().is_none())?;
-        Ok(Arc::new(Handle {
-            ingest,
-            reads,
-            followers,
-            inline: Mutex::default(),
-            subscriptions: Mutex::default(),
-        }))
+        Ok(Arc::new(Handle { ingest, reads, inline: Mutex::default(), subscriptions: Mutex::default() }))
     }
 
     pub(crate) fn subscriptions(&self) -> MutexGuard<'_, HashMap<String, Arc<Subscriptions>>> {

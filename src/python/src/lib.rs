@@ -8,7 +8,6 @@ mod callback;
 mod chroma;
 mod cursor;
 mod errors;
-mod follower;
 mod handle;
 mod interpreter;
 mod location;

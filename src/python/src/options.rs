@@ -157,7 +157,19 @@ pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     let name: String = value
         .extract()
         .map_err(|_| expected("a non-negative SeqId, a cursor name, Start.NOW or None", value))?;
+    if is_integer(&name) {
+        return Err(invalid_argument(format!(
+            "{name:?} is a number written as text, but a string names a cursor; to start after that SeqId, pass \
+             int(start)"
+        )));
+    }
     Ok(Start::cursor(name))
+}
+
+/// Returns whether `text` is a decimal integer, as it may have been read from a file.
+fn is_integer(text: &str) -> bool {
+    let digits = text.trim_start_matches('\u{feff}').trim().trim_start_matches(['+', '-']);
+    digits.split('_').all(|group| !group.is_empty() && group.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Parses the options of a subscription, and makes it log its failures and its stop.

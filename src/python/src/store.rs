@@ -10,7 +10,9 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::{Error, Ingest, IngestOptions, LogRecord};
 use stratalog::internal::{Cancellation, PAGE_BYTES, PAGE_RECORDS};
-use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, StreamName, SubscriptionId};
+use stratalog::{
+    Error as LogError, Log, LogOffset, ProducerId, SeqId, Start, StreamId, StreamName, SubscriptionId,
+};
 
 use crate::batch::Batch;
 use crate::callback::Callback;
@@ -146,14 +148,18 @@ impl Store {
         max_records: usize,
     ) -> PyResult<Pull> {
         let start = options::start(start)?;
+        if let Start::Cursor(name) = &start {
+            // This raises if the cursor is missing. Unlike a consumer, a read must not create it.
+            self.cursor(py, Stream(stream.0.clone()), name.clone())?;
+        }
         let handle = self.handle()?;
         // A read-only log cannot sync, and a read must not omit the records that its writer has acknowledged.
         let allow_unsynced = !handle.ingest.admin().is_nonblocking();
         let range = Range { stream: stream.0, start, end, max_records, allow_unsynced };
-        Ok(Pull::new(handle.run(py, |handle| range.open(handle))?, None, Arc::clone(handle)))
+        Ok(Pull::new(handle.run(py, |handle| range.open(handle))?, Arc::clone(handle)))
     }
 
-    /// Like `pull`, without blocking. `advance_cursor` is the option of a subscription.
+    /// Like `pull`, without blocking. With `advance_cursor`, this checks that the reader can save a cursor.
     fn pull_async(
         &self,
         py: Python<'_>,
@@ -161,7 +167,7 @@ impl Store {
         start: &Bound<'_, PyAny>,
         end: Option<u64>,
         max_records: usize,
-        advance_cursor: Option<bool>,
+        advance_cursor: bool,
     ) -> PyResult<Pending> {
         let range = Range {
             stream: stream.0,
@@ -195,7 +201,6 @@ impl Store {
         let consume = move |records: &[LogRecord]| consume.call(&name, (Records(records.to_vec()),));
         let interrupt = interrupt.clone();
         handle.run_delivering(py, stream.0.id(), move |handle| {
-            handle.followers.save(Some(stream.0.id()));
             let id = handle.ingest.collection(stream.0).subscribe(options, consume)?.detach();
             let result = interrupt.map_or(Ok(()), |interrupt| interrupt.check());
             // An interrupted caller never receives the ID, so it could not end the subscription.
@@ -224,7 +229,6 @@ impl Store {
         })?;
         let consume = Callback::new(function, None);
         handle.run(py, move |handle| {
-            handle.followers.save(None);
             let subscriptions = handle.ingest.subscribe_all(options, move |name, records| {
                 consume.call(name, (Stream(name.clone()), Records(records.to_vec())))
             })?;
@@ -351,19 +355,13 @@ impl Store {
 
     /// Purges through `upto`, and returns the SeqId of the purge point.
     fn purge(&self, py: Python<'_>, stream: Stream, upto: u64) -> PyResult<u64> {
-        let point = self.handle()?.run(py, move |handle| {
-            handle.followers.save(Some(stream.0.id()));
-            handle.ingest.collection(stream.0).purge(SeqId(upto))
-        })?;
+        let point = self.run(py, move |ingest| ingest.collection(stream.0).purge(SeqId(upto)))?;
         Ok(point.seq_id.0)
     }
 
     /// Purges through the slowest cursor, and returns the SeqId of the purge point.
     fn purge_consumed(&self, py: Python<'_>, stream: Stream) -> PyResult<Option<u64>> {
-        let point = self.handle()?.run(py, move |handle| {
-            handle.followers.save(Some(stream.0.id()));
-            handle.ingest.purge_log(stream.0.id())
-        })?;
+        let point = self.run(py, move |ingest| ingest.purge_log(stream.0.id()))?;
         Ok(point.map(|point| point.seq_id.0))
     }
 
@@ -413,7 +411,6 @@ impl Store {
     fn close(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let handle = Arc::clone(self.handle()?);
         let close = move || {
-            handle.followers.stop_all();
             let result = handle.ingest.close();
             handle.release_subscriptions();
             result

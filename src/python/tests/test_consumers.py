@@ -3,9 +3,6 @@
 import asyncio
 import inspect
 import io
-import logging
-import os
-import signal
 import subprocess
 import sys
 import threading
@@ -18,7 +15,7 @@ from uuid import uuid4
 import pytest
 from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, Start, connect, errors
 
-from .conftest import TIMEOUT, service, service_process, wait_until
+from .conftest import TIMEOUT, service, wait_until
 
 FAST: dict[str, Any] = {"initial_backoff": 0.001, "max_backoff": 0.001}
 
@@ -186,7 +183,8 @@ def test_sys_exit_stops_subscription_and_diverts_nothing(ingest: Ingest) -> None
 
 def follow(notes: Collection, *arguments: Any, **options: Any) -> list[str]:
     async def collect() -> list[str]:
-        return [id async for records in notes.follow(*arguments, **options) for id in records.ids]
+        async with notes.follow(*arguments, **options) as batches:
+            return [id async for records in batches for id in records.ids]
 
     return asyncio.run(collect())
 
@@ -246,13 +244,13 @@ def test_purge_without_a_position_removes_nothing(ingest: Ingest) -> None:
 def test_range_of_a_consumer_that_has_caught_up_is_empty(ingest: Ingest) -> None:
     notes = ingest.collection("notes")
 
-    async def catch_up() -> list[str]:
-        return [id async for batch in notes.follow("c", notes.stats().last_seq_id) for id in batch.ids]
+    def catch_up() -> list[str]:
+        return follow(notes, "c", notes.stats().last_seq_id)
 
     assert list(notes.read(end=0)) == []
-    assert asyncio.run(catch_up()) == []
+    assert catch_up() == []
     (last,) = notes.append(ids("a"))
-    assert [asyncio.run(catch_up()) for _ in range(2)] == [["a"], []]
+    assert [catch_up() for _ in range(2)] == [["a"], []]
     assert list(notes.read(last, last)) == []
 
 
@@ -262,43 +260,6 @@ def test_follow_advances_its_cursor(ingest: Ingest, advance: bool | None, counts
     for count in counts:
         end = notes.append(ids(*"0123456789"))[-1]
         assert len(follow(notes, "c", end, max_batch_records=4, advance_cursor=advance)) == count
-
-
-def test_follow_saves_once_for_each_turn(tmp_path: Path) -> None:
-    with Ingest(tmp_path) as ingest:
-        notes = ingest.collection("notes")
-        end = notes.append(ids(*map(str, range(300))))[-1]
-
-        async def positions() -> set[int]:
-            return {notes.cursors()[0].log_offset async for _ in notes.follow("c", end, max_batch_records=1)}
-
-        start = time.monotonic()
-        assert len(asyncio.run(positions())) <= 1 + (time.monotonic() - start) / 0.1
-        assert notes.cursors()[0].seq_id == end
-
-
-@pytest.mark.parametrize("stop", ["release", "aclose", "close", "follow"])
-def test_follow_repeats_only_the_batch_at_which_it_stops(tmp_path: Path, stop: str) -> None:
-    async def main(ingest: Ingest) -> None:
-        notes = ingest.collection("notes")
-        notes.append(ids(*"abcdef"))
-        batches = notes.follow("c", max_batch_records=1)
-        async for batch in batches:
-            if batch.ids == ["d"]:
-                break
-        if stop == "release":
-            del batches
-        elif stop == "aclose":
-            await batches.aclose()
-        elif stop == "close":
-            ingest.close()
-            notes = Ingest(tmp_path).collection("notes")
-        else:
-            assert (await anext(notes.follow("c"))).ids == ["d", "e", "f"]
-        assert notes.cursors()[0].log_offset == 3
-
-    with Ingest(tmp_path) as ingest:
-        asyncio.run(main(ingest))
 
 
 def test_opened_cursor_does_not_undo_a_rollback(ingest: Ingest) -> None:
@@ -347,110 +308,6 @@ def test_consumers_log_an_outage_and_stop(tmp_path: Path, caplog: pytest.LogCapt
     assert 'cursor "busy" was not saved' in caplog.text
 
 
-async def follow_until_unsaved(notes: Collection) -> tuple[Any, int]:
-    """Return an iterator whose cursor is behind, and the log offset of the last record that it has consumed."""
-    notes.append(ids(*"a" * 200))
-    batches = notes.follow("c", max_batch_records=1)
-    # The iterator saves every 100 ms, so it may take several batches until one is consumed but not saved.
-    while (consumed := (await anext(batches))[0].log_offset - 1) == notes.cursors()[-1].log_offset:
-        pass
-    return batches, consumed
-
-
-@pytest.mark.parametrize("stop", ["release", "close"])
-def test_iterators_share_one_grace_period(tmp_path: Path, caplog: pytest.LogCaptureFixture, stop: str) -> None:
-    count = 140  # This is over twice the number of threads, so some saves never get one in time.
-    with service(tmp_path) as address:
-        ingest = connect(address, deadline=None)
-        iterators = [asyncio.run(follow_until_unsaved(ingest.collection(uuid4()))) for _ in range(count)]
-    if stop == "release":
-        iterators.clear()
-    ingest.close()
-    assert caplog.text.count("the cursor was not saved") == count
-    assert "the log does not respond" in caplog.text
-
-
-@pytest.mark.long
-def test_logging_handler_can_close_the_log_in_an_outage(tmp_path: Path) -> None:
-    closed = []
-
-    class Closer(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            ingest.close()
-            closed.append(record.getMessage())
-
-    count = 60  # If each close had its own deadline, they would outlast the wait below.
-    with service(tmp_path) as address:
-        ingest = connect(address, deadline=None)
-        iterators = [asyncio.run(follow_until_unsaved(ingest.collection(uuid4()))) for _ in range(count)]
-    logger = logging.getLogger("stratalog")
-    logger.addHandler(handler := Closer())
-    try:
-        iterators.clear()
-        wait_until(lambda: sum("the cursor was not saved" in message for message in closed) == count)
-    finally:
-        logger.removeHandler(handler)
-
-
-def test_failed_last_save_does_not_affect_later_ones(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with service_process(tmp_path) as (address, server), connect(address) as ingest:
-        first, _ = asyncio.run(follow_until_unsaved(ingest.collection("first")))
-        second, consumed = asyncio.run(follow_until_unsaved(ingest.collection("second")))
-        server.send_signal(signal.SIGSTOP)
-        try:
-            os.waitpid(server.pid, os.WUNTRACED)
-            asyncio.run(first.aclose())
-            assert "the cursor was not saved" in caplog.text
-        finally:
-            server.send_signal(signal.SIGCONT)
-        time.sleep(1.5)
-        asyncio.run(second.aclose())
-        assert ingest.collection("second").cursors()[0].log_offset == consumed
-
-
-def test_cancelled_aclose_can_be_awaited_again(tmp_path: Path) -> None:
-    async def main(notes: Collection) -> None:
-        batches, consumed = await follow_until_unsaved(notes)
-        server.send_signal(signal.SIGSTOP)
-        try:
-            os.waitpid(server.pid, os.WUNTRACED)
-            asyncio.current_task().cancel()
-            with pytest.raises(asyncio.CancelledError) as kept:
-                await batches.aclose()
-        finally:
-            server.send_signal(signal.SIGCONT)
-        await batches.aclose()
-        assert notes.cursors()[0].log_offset == consumed
-        notes.cursor("c").rollback(0)
-        assert sum([len(batch) async for batch in notes.follow("c", notes.stats().last_seq_id)]) == 200
-        del kept  # Until here, its traceback has kept the frames of the cancelled call alive.
-
-    with service_process(tmp_path) as (address, server), connect(address) as ingest:
-        asyncio.run(main(ingest.collection("notes")))
-
-
-def test_follow_advances_only_when_the_next_batch_is_requested(ingest: Ingest) -> None:
-    notes = ingest.collection("notes")
-    notes.append(ids("a", "b"))
-
-    async def main() -> None:
-        batches = notes.follow("c", max_batch_records=1)
-        for backlog in (2, 1):
-            await anext(batches)
-            assert notes.cursor("c").backlog() == backlog
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(anext(batches), 0.05)
-        notes.append(ids("c"))
-        assert (await anext(batches)).ids == ["c"]
-        assert notes.cursor("c").backlog() == 1
-        notes.delete()
-        notes.append(ids("d"))
-        with pytest.raises(errors.DeletedError, match='"notes" was deleted'):
-            await anext(batches)
-
-    asyncio.run(main())
-
-
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_kept_records_hold_no_deleted_file(tmp_path: Path) -> None:
     kept = []
@@ -463,3 +320,20 @@ def test_kept_records_hold_no_deleted_file(tmp_path: Path) -> None:
         ingest.compact()
         assert str(tmp_path) not in Path("/proc/self/maps").read_text()
     assert [record.id for record in kept] == ["a"] * 5
+
+
+@pytest.mark.parametrize("start", ["1", "1\n", " 0", "-1", "+1_000", "\ufeff1\r\n", "9" * 50])
+def test_position_as_text_is_not_taken_for_a_cursor(start: str) -> None:
+    with Ingest.ephemeral() as ingest:
+        notes = ingest.collection("notes")
+        [last] = notes.append(ids("a"))
+        for call in (
+            lambda: notes.subscribe(len, start),
+            lambda: ingest.subscribe_all(print, start),
+            lambda: follow(notes, start, last),
+            lambda: list(notes.read(start)),
+        ):
+            with pytest.raises(errors.InvalidArgumentError, match=r"int\(start\)"):
+                call()
+        assert notes.cursors() == []
+        assert follow(notes, "v2", last) == ["a"]

@@ -158,7 +158,7 @@ def test_background_thread_releases_a_function_under_the_gil(role: str) -> None:
         else:
             follower = notes.follow()
             asyncio.run(anext(follower))
-            pending = follower._pull.next()
+            pending = follower._pull.next(None)
             assert pending.poll(function) is None
             notes.append_columns(["b"])
         del function

@@ -17,7 +17,7 @@ pub use in_flight::{InFlightLimit, Permit, Receipt};
 use parking_lot::Mutex;
 use stratalog::Error as LogError;
 use stratalog::ingest::{Error, Result};
-use stratalog::internal::{Interrupt, StatusCache};
+use stratalog::internal::{Interrupt, StatusCache, check_not_in_waker};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::{task, time};
@@ -25,9 +25,6 @@ pub use writer::{Attempt, Writer};
 
 /// The time limit that stands for none. Unlike `Duration::MAX`, it can be added to any platform's `Instant`.
 pub const NO_DEADLINE: Duration = Duration::from_hours(30 * 365 * 24);
-
-/// Every batch in flight may have a waker that blocks, and each such waker occupies a thread.
-const MAX_BLOCKING_THREADS: usize = 2_048;
 
 const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -45,8 +42,12 @@ impl Runtime {
     /// # Errors
     /// Fails if the operating system cannot provide the required resources.
     pub fn new(thread_name: &str, workers: usize) -> Result<Self> {
+        // What the process prints must not reach a socket.
+        #[cfg(unix)]
+        stratalog::internal::fill_standard_descriptors()
+            .map_err(|error| LogError::io("open", "/dev/null", error))?;
         let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(workers.max(1)).max_blocking_threads(MAX_BLOCKING_THREADS);
+        builder.worker_threads(workers.max(1));
         builder.thread_name(thread_name).enable_all();
         // tokio panics if it cannot start a worker, whereas starting this thread returns an error.
         let inner = thread::Builder::new()
@@ -73,12 +74,14 @@ impl Runtime {
     /// Runs a task on the runtime and blocks until it completes.
     ///
     /// # Errors
-    /// Returns [`LogError::Closed`] if the runtime is closed first.
+    /// Returns [`LogError::Closed`] if the runtime is closed first, and the error of [`wait`](Self::wait) in a waker.
     pub fn run<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> Result<T> {
         self.check_open()?;
-        let (tx, rx) = oneshot::channel();
-        self.spawn(async move { drop(tx.send(task.await)) });
-        self.wait(rx).map_err(|_| LogError::Closed.into())
+        self.wait(async {
+            let (tx, rx) = oneshot::channel();
+            self.spawn(async move { drop(tx.send(task.await)) });
+            rx.await.map_err(|_| LogError::Closed.into())
+        })
     }
 
     /// Runs a request to the server at `address`, and blocks until it completes or the thread's [`Interrupt`] ends it.
@@ -101,7 +104,7 @@ impl Runtime {
         result.unwrap_or_else(|| {
             Err(Error::OutcomeUnknown {
                 address: address.to_owned(),
-                reason: "the consumer has stopped".to_owned(),
+                reason: "the consumer has stopped waiting for a response".to_owned(),
             })
         })
     }
@@ -128,11 +131,15 @@ impl Runtime {
         });
     }
 
-    /// Polls `future` to completion on the calling thread.
-    pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+    /// Polls `future` to completion on the calling thread. Every remote call blocks here.
+    ///
+    /// # Errors
+    /// Returns the error of `future`. In a waker, this fails without polling it, so it must not start any work before that.
+    pub fn wait<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+        check_not_in_waker()?;
         // The caller may be a tokio task, whose cooperative budget is not refilled while it blocks.
         let wait = || pollster::block_on(task::unconstrained(future));
-        // Wakers run on our own workers, which must hand off their other tasks before blocking.
+        // Observers run on our own workers, which must hand off their other tasks before blocking.
         let is_worker = Handle::try_current().is_ok_and(|current| current.id() == self.handle.id());
         if is_worker { task::block_in_place(wait) } else { wait() }
     }

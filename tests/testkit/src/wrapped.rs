@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -339,5 +340,25 @@ impl Gate {
     /// Waits until at least one thread is blocked at the gate.
     pub fn wait_until_blocked(&self) {
         crate::wait_until("a thread blocks at the gate", || self.state.lock().waiters > 0);
+    }
+}
+
+/// Counts the bytes of positioned reads.
+#[derive(Default)]
+pub struct ReadCounter(AtomicUsize);
+
+impl ReadCounter {
+    /// Returns the number of bytes that all threads read during `call`.
+    pub fn count(&self, call: impl FnOnce()) -> usize {
+        let before = self.0.load(Ordering::SeqCst);
+        call();
+        self.0.load(Ordering::SeqCst) - before
+    }
+}
+
+impl Hooks for ReadCounter {
+    fn read(&self, bytes: usize) -> io::Result<()> {
+        self.0.fetch_add(bytes, Ordering::SeqCst);
+        Ok(())
     }
 }

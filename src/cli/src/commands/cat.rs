@@ -5,12 +5,13 @@ use stratalog::{LogOffset, SeqId};
 use crate::error::{CliError, Exit};
 use crate::output::Output;
 use crate::parse;
-use crate::reader::Start;
+use crate::reader::{Coverage, Start};
 use crate::records::{ReadArgs, RecordPrinter, Skip};
 
 /// Print records as JSON Lines, in the format that `ingest` reads.
 ///
-/// A record shared by forks is printed once for each collection that contains it.
+/// A record shared by forks is printed once for each collection that contains it. Without a range or a limit, the exit
+/// code is 1 if records are purged while the command runs, before it has printed them.
 ///
 /// This command is read-only and can run alongside a writer. After a crash, the most recent records may be
 /// hidden until the log is recovered; a note is printed if so.
@@ -32,7 +33,7 @@ pub(crate) struct Args {
     /// Maximum number of records to print
     #[arg(long, value_name = "N", value_parser = parse::number, allow_negative_numbers = true)]
     limit: Option<u64>,
-    /// With --from or --offset, skip records that were purged or lost instead of failing
+    /// Skip records that were purged or lost instead of failing
     #[arg(long)]
     skip_purged: bool,
     /// Report and skip corrupt records; the exit code is still 4
@@ -52,12 +53,17 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         _ => args.read.since.map_or(Start::Oldest, Start::Time),
     };
     let skip = Skip { missing: args.skip_purged || !start.is_exact(), corrupt: args.skip_corrupt };
-    let mut printer = RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId), skip)?;
+    let has_end = args.to.is_some() || args.limit.is_some() || args.read.until.is_some();
+    let is_copy = !start.is_exact() && args.read.since.is_none() && !has_end && !args.skip_purged;
+    let coverage = is_copy.then(|| Coverage::new(&log, args.read.collection.as_ref())).transpose()?;
+    let mut printer =
+        RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId), skip)?.expecting(coverage);
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     while remaining > 0 && printer.next(out)? {
         remaining -= 1;
     }
     out.flush()?;
+    printer.check_complete()?;
     if args.limit != Some(0) {
         printer.explain_empty(false)?;
     }

@@ -56,7 +56,7 @@ mod enabled {
     use crate::formatting::{bytes, quantity};
     use crate::output::{self, Output};
     use crate::parquet::write::RowWriter;
-    use crate::reader::{self, RecordReader, Start};
+    use crate::reader::{self, Coverage, RecordReader, Start};
     use crate::stop_signal::StopSignal;
     use crate::{log_directory, progress};
 
@@ -146,10 +146,11 @@ mod enabled {
                 .help("nothing was exported; fix the cause and run the command again")
         };
         let name = args.collection.as_ref();
-        let total = match name {
-            Some(name) => collection::live_records(&collection::check_exists(log, name)?),
-            None => log.collections()?.iter().map(|entry| collection::live_records(&entry.status)).sum(),
-        };
+        if let Some(name) = name {
+            collection::check_exists(log, name)?;
+        }
+        let mut coverage = Coverage::new(log, name)?;
+        let total = coverage.remaining();
         let progress = progress::start("{bar:10} {human_pos}/{human_len} records, {eta} left", Some(total));
         let mut names = Names::load(log, name)?;
         let mut reader = RecordReader::open(log, name, Start::Oldest, None)?;
@@ -165,7 +166,6 @@ mod enabled {
             let record = match reader.next_record() {
                 Ok(Some(record)) => record,
                 Ok(None) => break,
-                Err(Error::Purged { .. }) if records == 0 => continue,
                 Err(error)
                     if (reader::is_lost(&error) || matches!(error, Error::Purged { .. }))
                         && !last_gap.as_ref().is_some_and(|last| reader::is_same_gap(last, &error)) =>
@@ -184,11 +184,12 @@ mod enabled {
             if log.log().is_none() && !names.contains(record.stream) {
                 names = Names::load(log, None)?;
             }
+            coverage.add(&record);
             writer.push(record, view, &names).map_err(write_error)?;
             records += 1;
             progress.set_position(records);
         }
         writer.finish(&names).map_err(write_error)?;
-        Ok((records, last_gap.is_some()))
+        Ok((records, last_gap.is_some() || !coverage.is_complete()))
     }
 }

@@ -1,5 +1,6 @@
 //! Reads the records of one collection or of all, on any backend.
 
+mod coverage;
 mod merge;
 
 use std::ops::Bound;
@@ -10,6 +11,7 @@ use stratalog::{Error, Log, LogOffset, Reader, Record, SeqId, StreamName, WithFo
 use crate::collection::check_spelling;
 use crate::error::CliError;
 use crate::stop_signal::POLL_INTERVAL;
+pub(crate) use coverage::Coverage;
 use merge::Merge;
 
 /// The first record to read.

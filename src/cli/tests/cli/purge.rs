@@ -1,5 +1,7 @@
 //! The `cursors`, `purge` and `delete` commands, and their effect on reads.
 
+use std::io::Read as _;
+
 use stratalog::internal::CHROMA_RETENTION_CURSOR;
 
 use crate::support::*;
@@ -384,4 +386,22 @@ fn log_wide_cursor_is_shown_until_it_is_retired() {
     run(&purge).success();
     assert_eq!(run(&format!("cursors --dir {dir}")).text(), "no cursors\n");
     run(&format!("cursors --dir {dir} --retire indexer")).fails_with(1, "no cursor");
+}
+
+#[test]
+fn copy_that_a_purge_overtakes_fails() {
+    for (flags, code) in [("", 1), ("--collection x", 1), ("--skip-purged", 0)] {
+        let tmp = TestDir::new();
+        let dir = tmp.arg("log");
+        let log = log_from_one(&dir);
+        (0..3).for_each(|_| append_lines(&log, "x", &bulk_records(1000)));
+        drop(log);
+        // The command blocks once it has filled the pipe.
+        let mut cat = start(&format!("cat --dir {dir} {flags}"));
+        cat.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        run(&format!("purge --dir {dir} --collection x --to 2990")).success();
+        let output = cat.wait_with_output().unwrap();
+        assert!(line_count(&output.stdout) < 3000);
+        assert_eq!(output.status.code(), Some(code), "{flags}");
+    }
 }

@@ -11,16 +11,14 @@ mod statement;
 mod waiting;
 
 use std::mem;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{CollectionStatus, Error, Result};
-use stratalog::internal::Cancellation;
+use stratalog::internal::{Cancellation, as_waker};
 use stratalog::{Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::task;
 use tokio::time::{self, Instant};
 
 use self::batch::Part;
@@ -213,16 +211,13 @@ impl AppendQueue {
                 tokens.filter(|token| token.epoch().is_some()).for_each(Cancellation::cancel);
             }
         }
-        // The next group starts first, because a waker may block on another batch.
         self.update(|waiting| parts.iter().for_each(|(part, _)| waiting.finish(part)));
         drop(turn);
-        task::block_in_place(|| complete(parts));
+        complete(parts);
     }
 }
 
 fn complete(parts: Vec<(Part, Result<Outcomes>)>) {
-    // Release every permit first, because a waker may close the log, which waits for all permits.
-    let mut results = Vec::new();
     for (part, outcomes) in parts {
         for (index, batch) in part.batches.into_iter().enumerate() {
             let result = match &outcomes {
@@ -230,11 +225,7 @@ fn complete(parts: Vec<(Part, Result<Outcomes>)>) {
                 Err(error) => Err(error.clone()),
             };
             batch.permit.finish(result.as_ref().err());
-            results.push((batch.tx, result));
+            as_waker(|| drop(batch.tx.send(result)));
         }
-    }
-    for (tx, result) in results {
-        // A panicking waker must not prevent the remaining batches from completing.
-        let _ = catch_unwind(AssertUnwindSafe(|| tx.send(result)));
     }
 }

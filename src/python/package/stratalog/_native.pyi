@@ -114,8 +114,8 @@ class Cursor:
 @final
 class Pull:
     def try_next(self) -> Records: ...
-    def stop(self) -> Pending: ...
-    def next(self) -> Pending: ...
+    def next(self, consumed: int | None) -> Pending: ...
+    def stop(self, consumed: int | None) -> Pending: ...
 
 @final
 class Reader:
@@ -153,7 +153,7 @@ class Store:
         start: int | str | Start | None,
         end: int | None,
         max_records: int,
-        advance_cursor: bool | None,
+        advance_cursor: bool,
     ) -> Pending: ...
     def subscribe(
         self, stream: str | UUID, function: Callable[[Records], object], kwargs: dict[str, Any]

@@ -15,8 +15,8 @@ import numpy.typing as npt
 from typing_extensions import Self, Unpack
 
 from . import _arrays, _native
-from ._asyncio import Follower
 from ._callbacks import synchronous
+from ._follow import CursorFollower, Follower
 from .base import (
     _SUBSCRIPTIONS,
     BaseLog,
@@ -248,8 +248,6 @@ class Collection(BaseStream):
         """Yield the same records as ``read``, in batches that provide column access."""
         if start is None:
             start, *_ = self._store.stats(self.name)
-        elif isinstance(start, str):
-            self._store.cursor(self.name, start)  # Raises if it is missing, whereas pull would create it.
         pull = self._store.pull(self.name, start, end, max_batch_records)
         while batch := pull.try_next():
             yield batch
@@ -279,18 +277,31 @@ class Collection(BaseStream):
         See ``subscribe`` for ``start``, which is resolved when the iteration begins. After a timeout, a
         cancellation or a ``RetryError``, the same iterator continues without losing records.
 
-        If ``start`` is a cursor, a batch counts as consumed when the next one is requested or the range ends. A
-        batch after which you leave the loop is therefore delivered again. The cursor is saved when the iterator
-        has caught up, about every 100 ms while it is behind, and when it is released or the log is closed. Pass
-        ``advance_cursor=False`` if you save your work later, and advance the cursor yourself.
+        If ``start`` is a cursor, the iterator advances it, and must be entered::
+
+            async with collection.follow("indexer") as batches:
+                async for records in batches:
+                    await index(records)
+
+        Asking for the next batch acknowledges the previous one. A batch at which you leave the loop is therefore
+        delivered again, also by a new loop in the same block. The cursor is saved when the iterator has caught up,
+        about every 100 ms while it is behind, and at the end of the block. That last save takes at most three
+        seconds, and its failure is logged.
+
+        Pass ``advance_cursor=False`` if you save your work later, and advance the cursor yourself. An iterator
+        that advances no cursor needs no block, and returns each batch only once.
 
         Raises:
+            CursorResetError: A save has found the cursor rolled back or removed. Call ``follow`` again.
             DeletedError: ``start`` is a cursor, and the collection was deleted.
             DecodeError: The next record is not an operation record. If you continue to iterate, it is skipped.
         """
-        return Follower(
-            partial(self._store.pull_async, self.name, start, end, max_batch_records, advance_cursor)
-        )
+        if advance_cursor is None:
+            advance_cursor = isinstance(start, str)
+        open_pull = partial(self._store.pull_async, self.name, start, end, max_batch_records, advance_cursor)
+        if advance_cursor and isinstance(start, str):
+            return CursorFollower(open_pull, self.name, start)
+        return Follower(open_pull)
 
     def subscribe(
         self,

@@ -17,6 +17,8 @@ pub(crate) trait Hooks: Send + Sync {
     fn confirm_append(&self, id: StreamId, pending: PendingAppend, history: String) -> PendingAppend;
 
     /// Records that collections are in use, which cancels their pending deletions. This may block.
+    ///
+    /// A purge or a watch does not count. A consumer repeats both for as long as Chroma's cursors keep any records.
     fn note_use(&self, ids: &[StreamId]) -> Result<()>;
 
     /// Returns whether only admins may change the cursors with this name.

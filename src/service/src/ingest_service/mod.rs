@@ -119,7 +119,7 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Reply<Self::WatchStream> {
-        Ok(Response::new(watch::watch(&self.state, &self.hooks, Messages::of(&request)?)))
+        Ok(Response::new(watch::watch(&self.state, Messages::of(&request)?)))
     }
 
     async fn snapshot(&self, _request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
@@ -326,9 +326,8 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn purge(&self, request: Request<PurgeRequest>) -> Reply<PurgeResponse> {
-        let hooks = Arc::clone(&self.hooks);
-        self.handle(request, move |state, request| {
-            let id = touch_collection(&*hooks, &request.collection)?;
+        self.handle(request, |state, request| {
+            let id = parse_collection(&request.collection)?;
             let point = match request.bound {
                 Some(Bound::UptoSeqId(upto)) => Some(state.ingest.collection(id).purge(SeqId(upto))?),
                 Some(Bound::Consumed(true)) => state.ingest.purge_log(id)?,

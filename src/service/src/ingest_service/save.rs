@@ -28,7 +28,8 @@ pub(super) fn save_cursors(
     };
     let allowed = request.saves.iter().filter(|save| denial(save).is_none());
     let allowed: Vec<_> = allowed.map(|save| parse_save(save, is_admin)).collect::<RpcResult<_>>()?;
-    hooks.note_use(&Vec::from_iter(allowed.iter().map(|save| save.stream)))?;
+    let advanced = allowed.iter().filter(|save| save.advance.is_some());
+    hooks.note_use(&Vec::from_iter(advanced.map(|save| save.stream)))?;
     let mut applied = state.ingest.admin().save_many(&allowed, request.may_wait)?.into_iter();
 
     let results = request.saves.iter().map(|save| match denial(save) {

@@ -9,7 +9,7 @@ use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use tokio::time::{self, Instant};
 use tonic::Status;
 
-use super::{Hooks, ResponseStream, parse_collection, shutting_down, spawn_stream};
+use super::{ResponseStream, parse_collection, shutting_down, spawn_stream};
 use crate::commits::CommitListener;
 use crate::error::RpcResult;
 use crate::limits::{Budget, CallResources, Quota, Reservation};
@@ -31,10 +31,8 @@ const MAX_REFUSED: usize = 1_000;
 
 pub(super) fn watch(
     state: &Arc<State>,
-    hooks: &Arc<dyn Hooks>,
     mut incoming: Messages<WatchRequest>,
 ) -> ResponseStream<WatchResponse> {
-    let hooks = Arc::clone(hooks);
     spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Watch);
         let mut subscriptions = state.metrics.track_subscriptions(0);
@@ -54,9 +52,6 @@ pub(super) fn watch(
                     let added = update_watch_set(&mut listener, &state.budget, &mut memory, &request, &mut response)?;
                     let count = request.subscriptions.map_or(listener.collections().len() as u64, u64::from);
                     subscriptions.set(count);
-                    let hooks = Arc::clone(&hooks);
-                    let ids = Vec::from_iter(added.iter().copied());
-                    state.lookup(move |_| Ok(hooks.note_use(&ids)?)).await?;
                     drop(request);
                     CallResources::current().release_request();
                     (statuses(&state, added).await?, 0)

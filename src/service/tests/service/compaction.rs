@@ -646,3 +646,29 @@ async fn consumer_of_all_collections_delays_purges_until_it_has_finished() {
     }
     service.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_that_only_purges_does_not_keep_a_deleted_collection() {
+    let mut service = TestServer::with_config(purge_promptly).await;
+    let id = new_id();
+    service.push(&id, 5).await.unwrap();
+    let last = seq_id(&service.ingest, parse_id(&id), 5);
+    let address = service.address;
+    let start_consumer = || {
+        let options = stratalog::SubscribeOptions::from(stratalog::Start::cursor("indexer")).purge(true);
+        let indexer = connect(address).subscribe_all(options, |_, _| Ok(())).unwrap();
+        indexer.wait_for(parse_id(&id), last, TIMEOUT).unwrap();
+        indexer
+    };
+    tokio::task::block_in_place(|| drop(start_consumer()));
+    service.report_deleted(&[&id]).await;
+
+    // Chroma's cursors hold the purge back, so the consumer tries again, also after a restart.
+    let indexer = tokio::task::block_in_place(start_consumer);
+    tokio::task::block_in_place(|| connect(address).purge_log(parse_id(&id)).unwrap());
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    service.report_deleted(&[&id]).await;
+    assert_eq!(record_count(&service, &id), 0);
+    drop(indexer);
+    service.shutdown().await;
+}

@@ -32,6 +32,7 @@ mod outages;
 mod pacing;
 mod positions;
 mod proxy;
+mod read_costs;
 mod readiness;
 mod restores;
 mod retries;

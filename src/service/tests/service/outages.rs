@@ -1,11 +1,13 @@
 //! Consumers without a deadline that lose their connection to the service, or to PostgreSQL if that is under test.
 
 use std::sync::mpsc;
+use std::time::Duration;
 
+use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use stratalog::ingest::{Ingest, OperationRecord};
+use stratalog::ingest::{Error, Ingest, OperationRecord};
 use stratalog::internal::Incident;
-use stratalog::{PermanentError, SeqId, Start, SubscribeOptions, SubscriptionState};
+use stratalog::{Error as LogError, PermanentError, SeqId, Start, SubscribeOptions, SubscriptionState};
 use stratalog_client::ClientOptions;
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, run_threads, wait_until, with_timeout};
@@ -27,7 +29,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(deadline: Option<std::time::Duration>) -> Fixture {
+    fn new(deadline: Option<Duration>) -> Fixture {
         let log = TestLog::new();
         let runtime = Runtime::new().unwrap();
         let network = watch::Sender::new(Network::Up);
@@ -166,4 +168,52 @@ fn turn_that_ends_in_an_outage_is_saved_afterwards() {
     wait_until("it stops", || subscription.status().state == SubscriptionState::Stopped);
     assert_eq!(rx.iter().count(), 0);
     assert_eq!(fixture.ingest.collection("a").cursor("c").backlog().unwrap(), 1);
+}
+
+#[test]
+fn timeouts_expire_in_an_outage() {
+    const SHORT: Duration = Duration::from_millis(10);
+    let fixture = Fixture::new(None);
+    let last = fixture.append("a");
+    let one = fixture.ingest.subscribe("a", Start::Oldest, |_| Ok(())).unwrap();
+    let all = fixture.ingest.subscribe_all(Start::cursor("c"), |_, _| Ok(())).unwrap();
+    let mut pull = fixture.ingest.collection("a").pull(Start::Oldest).unwrap();
+    fixture.network.send_replace(Network::Silent);
+
+    let mut pull = with_timeout(move || {
+        std::thread::scope(|scope| {
+            // Only the server can tell whether this SeqId exists.
+            let one = scope.spawn(|| one.wait_for(SeqId(last.0 + 100), SHORT));
+            let all = scope.spawn(|| all.wait_for("a", last, SHORT));
+            assert!(pull.next_batch(SHORT).unwrap().is_empty());
+            assert!(matches!(one.join().unwrap(), Err(LogError::TimedOut { .. })));
+            assert!(matches!(all.join().unwrap(), Err(Error::Log(LogError::TimedOut { .. }))));
+        });
+        pull
+    });
+    fixture.network.send_replace(Network::Up);
+    assert_eq!(pull.next_batch(TIMEOUT).unwrap()[0].seq_id, last);
+}
+
+#[test]
+fn last_save_of_a_stream_gives_up_and_can_be_repeated() {
+    let fixture = Fixture::new(None);
+    let collection = fixture.ingest.collection("a");
+    let mut batches = collection.pull(Start::cursor("c")).unwrap().into_stream();
+    let consume = async move {
+        fixture.append("a");
+        batches.next().await.unwrap().unwrap();
+        let second = fixture.append("a");
+        fixture.network.send_replace(Network::Silent);
+        batches.acknowledge().now_or_never();
+        assert!(batches.next().now_or_never().is_none());
+        assert!(batches.save().await.is_err());
+
+        fixture.network.send_replace(Network::Up);
+        assert_eq!(batches.next().await.unwrap().unwrap()[0].seq_id, second);
+        batches.save().await.unwrap();
+        assert_eq!(collection.cursor("c").backlog().unwrap(), 1);
+        fixture
+    };
+    with_timeout(|| Runtime::new().unwrap().block_on(consume));
 }

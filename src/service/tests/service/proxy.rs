@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -41,6 +41,30 @@ pub(crate) async fn switchable(upstream: Upstream) -> SocketAddr {
         let _ = io::copy_bidirectional(&mut client, &mut server).await;
     };
     spawn(move || *upstream.lock(), relay).await
+}
+
+/// Starts a proxy that adds the size of the server's responses to `received`.
+pub(crate) async fn counting(upstream: SocketAddr, received: Arc<AtomicUsize>) -> SocketAddr {
+    let relay = move |mut client: TcpStream, mut server: TcpStream| {
+        let received = Arc::clone(&received);
+        async move {
+            let (mut from_client, mut to_client) = client.split();
+            let (mut from_server, mut to_server) = server.split();
+            let respond = async {
+                let mut buffer = vec![0; 1 << 16];
+                while let len @ 1.. = from_server.read(&mut buffer).await? {
+                    received.fetch_add(len, Ordering::SeqCst);
+                    to_client.write_all(&buffer[..len]).await?;
+                }
+                io::Result::Ok(())
+            };
+            tokio::select! {
+                _ = io::copy(&mut from_client, &mut to_server) => {}
+                _ = respond => {}
+            }
+        }
+    };
+    spawn(move || Some(upstream), relay).await
 }
 
 /// The condition of the network behind an [`unreliable`] proxy.

@@ -12,7 +12,7 @@ use super::Interrupt;
 use super::lists::{MAX_LIST_LEN, answer_some};
 use crate::Error as LogError;
 use crate::log::cancellation::Cancellation;
-use crate::log::deferred::in_waker;
+use crate::log::deferred::check_not_in_waker;
 use crate::outcome::{Error, Result};
 use crate::sync::{Condvar, Instant, Mutex};
 
@@ -59,9 +59,7 @@ impl<Q, A> Combiner<Q, A> {
     /// Blocks until `request` is answered, its list fails or the thread's [`Interrupt`] ends the wait.
     pub(super) fn call(&self, request: Q) -> Result<A> {
         // A waker may be running on the thread that has to complete the lists in flight.
-        if in_waker() {
-            return Ok(answer_some(&[request], &self.send)?.remove(0));
-        }
+        check_not_in_waker()?;
         let interrupt = Interrupt::current();
         let raised = || interrupt.as_ref().filter(|interrupt| interrupt.is_raised());
         let mut deadline = None;
@@ -78,7 +76,7 @@ impl<Q, A> Combiner<Q, A> {
             if deadline.is_some_and(|deadline| deadline <= now) {
                 state.queue.retain(|(other, _)| *other != key);
                 state.wake_head();
-                let reason = "the consumer has stopped".to_owned();
+                let reason = "the consumer has stopped waiting for a response".to_owned();
                 break Err(Error::OutcomeUnknown { address: self.address.clone(), reason });
             }
             let start = state.time_to_lead(key).unwrap_or(next_poll);

@@ -131,7 +131,7 @@ impl From<LogOffset> for ReadFrom {
 
 /// Storage for collections, their cursors and their attributes.
 ///
-/// Methods may block and may be called from any thread, including from wakers. They must provide the
+/// Methods may block and may be called from any thread. In a waker, they must fail instead of waiting. They must provide the
 /// guarantees and return the errors documented on the corresponding [`Ingest`](crate::ingest::Ingest)
 /// methods.
 #[allow(clippy::missing_errors_doc, reason = "the errors are documented on `Ingest`")]

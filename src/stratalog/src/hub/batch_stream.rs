@@ -2,16 +2,21 @@
 
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use futures_core::{FusedStream, Stream};
 
-use super::Pull;
+use super::pull_cursor::PullCursor;
+use super::{Interrupt, Pull};
 use crate::error::Result;
 use crate::ids::SeqId;
 use crate::log::Record;
+use crate::pool::BlockingPool;
+use crate::sync::Instant;
+use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// An asynchronous stream of record batches, created by [`Pull::into_stream`]. Requires the `async` feature.
 ///
@@ -24,8 +29,10 @@ use crate::log::Record;
 ///
 /// The stream ends after the [last record of its range](crate::PullOptions::end) or after yielding an error,
 /// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its log is closed.
-/// To resume after an outage, create a new stream that starts
-/// at [`seq_id`](Self::seq_id).
+/// To resume after an outage, create a new stream that starts from the same cursor, or at [`seq_id`](Self::seq_id).
+///
+/// If it starts from a cursor, [`acknowledge`](Self::acknowledge) each batch once you have processed it, and
+/// [`save`](Self::save) before you stop.
 ///
 /// # Cancel safety
 ///
@@ -39,6 +46,8 @@ pub struct BatchStream {
     /// The pending read, or `None` once the stream has ended.
     next: Option<NextBatch>,
     position: SeqId,
+    cursor: Option<Arc<PullCursor>>,
+    calls: Arc<Calls>,
 }
 
 /// A read that owns the consumer, and returns it with the batch.
@@ -46,27 +55,108 @@ type NextBatch = BoxFuture<'static, Result<(Pull, Vec<Record>)>>;
 
 impl BatchStream {
     pub(super) fn new(pull: Pull) -> Self {
-        BatchStream { position: pull.seq_id(), next: Some(Box::pin(next_batch(pull))) }
+        let calls = Arc::<Calls>::default();
+        BatchStream {
+            position: pull.seq_id(),
+            cursor: pull.cursor.clone(),
+            next: Some(Box::pin(next_batch(pull, Arc::clone(&calls)))),
+            calls,
+        }
     }
 
     /// Returns the SeqId of the last record yielded, or the start position before the first batch.
-    ///
-    /// After processing a batch, store this with [`advance_async`](crate::StreamCursor::advance_async).
     #[must_use]
     pub fn seq_id(&self) -> SeqId {
         self.position
     }
+
+    /// Marks the batches yielded so far as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
+    ///
+    /// If the future is dropped after its first poll, the batches stay acknowledged, and a later call saves them.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Pull::acknowledge`].
+    pub async fn acknowledge(&mut self) -> Result<()> {
+        self.acknowledge_through(self.position).await
+    }
+
+    pub(crate) async fn acknowledge_through(&mut self, position: SeqId) -> Result<()> {
+        let cursor = PullCursor::require(self.cursor.as_ref())?;
+        if !cursor.acknowledge(position, self.next.is_none()) {
+            return Ok(());
+        }
+        self.calls.save(Arc::clone(cursor), self.calls.interrupt()).await
+    }
+
+    /// Saves the acknowledged position now, even if the stream has ended. See [`Pull::save`].
+    ///
+    /// If the future is dropped, the cursor may still advance. That never undoes a rollback or removal.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Pull::acknowledge`].
+    pub async fn save(&mut self) -> Result<()> {
+        let cursor = PullCursor::require(self.cursor.as_ref())?;
+        if cursor.unsaved().is_none() {
+            return Ok(());
+        }
+        // In an outage, the earlier calls of many streams could otherwise occupy every thread.
+        self.calls.abandon();
+        self.calls.save(Arc::clone(cursor), Interrupt::soon_after(Some(Instant::now()))).await
+    }
+
+    /// Ends the stream. Its cursor can still be saved.
+    pub(crate) fn end(&mut self) {
+        self.next = None;
+    }
 }
 
-async fn next_batch(mut pull: Pull) -> Result<(Pull, Vec<Record>)> {
+impl Drop for BatchStream {
+    fn drop(&mut self) {
+        self.calls.abandon();
+    }
+}
+
+/// Runs the blocking calls of one stream.
+#[derive(Default)]
+struct Calls {
+    pool: BlockingPool,
+    /// How often the calls in progress have been abandoned.
+    abandonments: Arc<AtomicU64>,
+}
+
+impl Calls {
+    /// Returns the interrupt for a call that starts now.
+    fn interrupt(&self) -> Interrupt {
+        let abandonments = Arc::clone(&self.abandonments);
+        let before = abandonments.load(Ordering::SeqCst);
+        Interrupt::when(move || abandonments.load(Ordering::SeqCst) != before)
+    }
+
+    /// Keeps the calls in progress from waiting for a server any longer.
+    fn abandon(&self) {
+        self.abandonments.fetch_add(1, Ordering::SeqCst);
+    }
+
+    async fn read(&self, mut pull: Pull) -> Result<(Pull, Vec<Record>)> {
+        let interrupt = self.interrupt();
+        let read = move || (pull.interruptibly(&interrupt, |pull| pull.next_batch(Duration::ZERO)), pull);
+        let (batch, pull) = self.pool.run(read)?.await;
+        Ok((pull, batch?))
+    }
+
+    async fn save(&self, cursor: Arc<PullCursor>, interrupt: Interrupt) -> Result<()> {
+        self.pool.run(move || interrupt.scope(|| cursor.save()))?.await
+    }
+}
+
+async fn next_batch(mut pull: Pull, calls: Arc<Calls>) -> Result<(Pull, Vec<Record>)> {
     loop {
-        let result;
-        (result, pull) = match pull.next_shared_batch() {
-            Some(batch) => (Ok(batch), pull),
-            None => crate::pool::unblock(move || (pull.next_batch(Some(Duration::ZERO)), pull))?.await,
+        let batch;
+        (pull, batch) = match pull.next_shared_batch() {
+            Some(batch) => (pull, batch),
+            None => calls.read(pull).await?,
         };
-        let batch = result?;
-        if pull.is_finished() || !batch.is_empty() {
+        if !batch.is_empty() || pull.is_done() {
             return Ok((pull, batch));
         }
         pull.readable().await;
@@ -83,7 +173,7 @@ impl Stream for BatchStream {
         let (pull, batch) = result?;
         self.position = pull.seq_id();
         if !pull.is_finished() {
-            self.next = Some(Box::pin(next_batch(pull)));
+            self.next = Some(Box::pin(next_batch(pull, Arc::clone(&self.calls))));
         }
         Poll::Ready((!batch.is_empty()).then_some(Ok(batch)))
     }

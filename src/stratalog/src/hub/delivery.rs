@@ -26,7 +26,7 @@ use crate::sync::{Instant, thread_local};
 /// How long a subscription may run before it yields its thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// How long a subscription that is behind delivers batches before it saves its cursor.
+/// How long a consumer that is behind takes batches before it saves its cursor.
 pub const MAX_TURN: Duration = Duration::from_millis(100);
 
 /// Delay before retrying an unreachable backend.

@@ -56,7 +56,7 @@ impl Subscription {
     ///
     /// Those records are delivered without [lingering](SubscribeOptions::linger). If the subscription advances
     /// a cursor, this also waits for that, so the records can then be purged. If a later batch's callback is running,
-    /// this thread saves the cursor, which can exceed the timeout by a sync, or by a few seconds during an outage.
+    /// this thread saves the cursor, which can exceed the timeout by a sync. An outage can exceed it by a few seconds.
     ///
     /// # Errors
     /// Returns [`TimedOut`](crate::Error::TimedOut) if the timeout expires first.
@@ -67,6 +67,19 @@ impl Subscription {
     ///
     /// Also fails if the log is closed, `seq_id` is not committed, the subscription terminates before `seq_id`,
     /// or the call would block a callback.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn wait(subscription: stratalog::Subscription, last: stratalog::SeqId) -> stratalog::Result<()> {
+    /// match subscription.wait_for(last, Duration::from_secs(1)) {
+    ///     Err(stratalog::Error::TimedOut { .. }) => println!("the consumer is still behind"),
+    ///     result => result?,
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn wait_for(&self, seq_id: SeqId, timeout: impl Into<Option<Duration>>) -> Result<()> {
         self.hub.wait_until_consumed(&self.shared, seq_id, timeout.into())
     }

@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::sync::thread_local;
+use crate::error::Error;
+use crate::sync::{Instant, thread_local};
 
 thread_local! {
     static CURRENT: RefCell<Option<Interrupt>> = const { RefCell::new(None) };
@@ -24,18 +25,30 @@ pub struct Interrupt {
 impl Interrupt {
     /// The interval at which a waiting request checks its interrupt.
     pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-    /// How long a consumer that is stopping waits for a save of its cursor.
-    pub const SAVE_GRACE: Duration = Duration::from_secs(3);
+    /// How long a caller that is stopping, or whose timeout has expired, still waits for a request.
+    const GRACE: Duration = Duration::from_secs(3);
 
     /// Creates an interrupt that is raised once `condition` holds. The condition must not block.
     pub fn when(condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Interrupt { condition: Arc::new(condition), grace: Duration::ZERO }
     }
 
+    /// Creates an interrupt that is raised three seconds after `deadline`, so that even a short timeout leaves a healthy
+    /// server the time to answer.
+    pub(crate) fn soon_after(deadline: Option<Instant>) -> Self {
+        let limit = deadline.and_then(|deadline| deadline.checked_add(Self::GRACE));
+        Interrupt::when(move || limit.is_some_and(|limit| Instant::now() >= limit))
+    }
+
+    /// Returns whether `error` may be that of a request which this interrupt has ended.
+    pub(crate) fn explains(&self, error: &Error) -> bool {
+        error.is_unavailable() && self.is_raised()
+    }
+
     /// Returns an interrupt with the same condition, which leaves a request three more seconds, as to save a cursor.
     #[must_use]
     pub fn with_grace(&self) -> Self {
-        Interrupt { grace: Self::SAVE_GRACE, ..self.clone() }
+        Interrupt { grace: Self::GRACE, ..self.clone() }
     }
 
     /// Returns the interrupt of the innermost [`scope`](Self::scope) on this thread.

@@ -17,6 +17,7 @@ mod incarnation;
 mod interrupt;
 mod options;
 mod pull;
+mod pull_cursor;
 mod purges;
 mod reader;
 mod reports;

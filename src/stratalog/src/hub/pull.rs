@@ -1,15 +1,16 @@
 //! Pull-based consumption of a stream, blocking or async.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
+use std::{fmt, mem};
 
 use super::options::{BatchLimits, PullOptions, Start};
+use super::pull_cursor::PullCursor;
 use super::reader::{BatchReader, Records};
 use super::state::SharedHub;
-use super::{Incarnation, Incident, Reporter, lock_order};
+use super::{Incarnation, Incident, Interrupt, Reporter, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
@@ -21,14 +22,25 @@ use crate::sync::{Condvar, Instant, OrderedMutex};
 ///
 /// It returns the existing records first and then waits for new ones. A `Pull` keeps its log open.
 ///
+/// If it starts from a cursor, [`acknowledge`](Self::acknowledge) each batch once you have processed it, and
+/// [`save`](Self::save) before you stop. The cursor is saved only inside these calls and `next_batch`, and not on drop.
+///
 /// # Examples
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
 /// orders.append(["created"])?;
-/// let mut pull = orders.pull(stratalog::Start::Oldest)?;
-/// assert_eq!(pull.next_batch(None)?[0].payload, "created");
+///
+/// let mut pull = orders.pull(stratalog::Start::cursor("billing"))?;
+/// # let is_running = || orders.cursor("billing").backlog() > 0;
+/// while is_running() {
+///     for record in pull.next_batch(std::time::Duration::from_secs(1))? {
+///         println!("{:?}", record.payload);
+///     }
+///     pull.acknowledge()?;
+/// }
+/// pull.save()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Pull {
@@ -44,8 +56,9 @@ pub struct Pull {
     wait_error: Option<Error>,
     reader: BatchReader,
     waker: Arc<PullWaker>,
-    /// Set if the consumer has a cursor, which a deletion of the stream removes.
-    incarnation: Option<Incarnation>,
+    /// Whether an interrupt has ended the last read.
+    was_interrupted: bool,
+    pub(super) cursor: Option<Arc<PullCursor>>,
     _lease: Option<Lease>,
 }
 
@@ -54,13 +67,23 @@ impl Pull {
         options.limits.validate()?;
         let PullOptions { end, allow_unsynced, .. } = *options;
         let stream = name.id();
-        let has_cursor = matches!(options.start, Start::Cursor(_));
         state.check_open()?;
-        let incarnation = has_cursor.then(|| Incarnation::current(state.feed.as_ref(), stream));
+        let incarnation = Incarnation::current(state.feed.as_ref(), stream);
         // The end is not validated, because only a subscription rejects an empty range.
         let (start, lease) = state
             .prepare_start(stream, &options.start, None, allow_unsynced)
             .map_err(|error| error.named(name))?;
+        let cursor = match (&options.start, lease.as_deref()) {
+            (Start::Cursor(cursor), Some(&generation)) => Some(PullCursor::new(
+                state.clone(),
+                name.clone(),
+                cursor.clone(),
+                generation,
+                incarnation,
+                start,
+            )),
+            _ => None,
+        };
         let mut pull = Pull {
             stream: name.clone(),
             end,
@@ -71,7 +94,8 @@ impl Pull {
             wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),
             waker: Arc::new(PullWaker::new(state.next_key(), name.clone(), Reporter::new(options.on_report))),
-            incarnation,
+            was_interrupted: false,
+            cursor: cursor.map(Arc::new),
             _lease: lease,
             state,
         };
@@ -83,32 +107,64 @@ impl Pull {
     ///
     /// The batch is empty if the timeout elapsed or the range is exhausted. Use
     /// [`is_finished`](Pull::is_finished) to distinguish the two. The timeout does not apply to a
-    /// [sync](crate::SubscribeOptions::allow_unsynced) of the batch.
+    /// [sync](crate::SubscribeOptions::allow_unsynced) of the batch. A server that does not answer can exceed it by three
+    /// seconds. A timeout of zero fetches the records that exist, within the client's deadline.
+    ///
+    /// If there is no batch to return, this first saves the [acknowledged](Self::acknowledge) position.
     ///
     /// # Errors
     /// Returns [`Error::Closed`] if the log is closed. A read error, such as
     /// corruption, is reported after the records that precede it. On a local log, the next call continues past
     /// it. If the records cannot be synced, the log is poisoned and every further call fails.
     ///
-    /// A consumer that started from a cursor fails with [`Error::Deleted`] once its stream has been deleted.
+    /// A consumer that started from a cursor fails with [`Error::Deleted`] once its stream has been deleted. It can
+    /// also return the errors of [`acknowledge`](Self::acknowledge).
     pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<Record>> {
         let timeout = timeout.into();
-        self.wait_error.take().map_or(Ok(()), Err)?;
-        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        loop {
-            self.waker.reset();
-            let result = self.try_next_batch().map_err(|error| error.named(&self.stream));
-            self.is_caught_up = matches!(result, Ok(None));
-            if let Some(batch) = result? {
-                return Ok(batch);
-            }
-            if timeout == Some(Duration::ZERO) {
-                return Ok(Vec::new());
-            }
-            if self.prepare_wait()? && !self.waker.wait(deadline) {
-                return Ok(Vec::new());
-            }
+        if timeout == Some(Duration::ZERO) {
+            return self.read_or_save().map(Option::unwrap_or_default);
         }
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let late = Interrupt::soon_after(deadline);
+        let result = self.interruptibly(&late, |pull| pull.wait_for_batch(deadline));
+        if self.was_interrupted {
+            self.waker.report_outage("the log has not answered within the timeout of next_batch");
+        }
+        result
+    }
+
+    /// Marks the batches returned so far as processed, so that the cursor may pass them.
+    ///
+    /// This saves the cursor if the consumer has caught up, and about every 100 ms while it is behind, so it is cheap to
+    /// call after each batch. After a crash, the consumer can receive that much work again, plus one batch.
+    ///
+    /// It covers **all** earlier batches. If you cannot process one, retry it or stop, instead of going on to the next.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Invalid`] if the consumer did not start from a cursor, or [`Error::ReadOnly`] if it cannot write.
+    /// * [`Error::CursorReset`] if the cursor has been rolled back or removed, or [`Error::Deleted`] if its stream has
+    ///   been deleted. A save never undoes these. To continue, create a new consumer.
+    /// * Any other error of [`advance`](crate::StreamCursor::advance). The next save then tries again.
+    pub fn acknowledge(&mut self) -> Result<()> {
+        self.acknowledge_through(self.position)
+    }
+
+    pub(crate) fn acknowledge_through(&mut self, position: SeqId) -> Result<()> {
+        let cursor = PullCursor::require(self.cursor.as_ref())?;
+        if cursor.acknowledge(position, self.is_caught_up || self.finished) { cursor.save() } else { Ok(()) }
+    }
+
+    /// Saves the [acknowledged](Self::acknowledge) position now, so that a stop repeats no acknowledged batch.
+    ///
+    /// This acknowledges nothing itself, so it is also correct after a batch has failed. It waits for a server for only
+    /// three seconds, whatever the client's deadline.
+    ///
+    /// # Errors
+    /// Returns the errors of [`acknowledge`](Self::acknowledge).
+    pub fn save(&mut self) -> Result<()> {
+        let cursor = PullCursor::require(self.cursor.as_ref())?;
+        Interrupt::soon_after(Some(Instant::now())).scope(|| cursor.save())
     }
 
     /// Waits until [`next_batch`](Pull::next_batch) may have something new to return. Works with any executor.
@@ -119,8 +175,12 @@ impl Pull {
         match if self.is_caught_up { self.prepare_wait() } else { Ok(false) } {
             Ok(true) => {
                 let registration = Registration(&self.waker);
+                let cursor = self.cursor.as_deref();
                 let poll = |waker: &Waker| {
-                    if registration.0.register(waker) { Poll::Pending } else { Poll::Ready(()) }
+                    // After a save has failed or was cancelled, the next read has to make it.
+                    let must_wait =
+                        cursor.and_then(PullCursor::unsaved).is_none() && registration.0.register(waker);
+                    if must_wait { Poll::Pending } else { Poll::Ready(()) }
                 };
                 poll_fn(|context| poll(context.waker())).await;
             }
@@ -148,14 +208,53 @@ impl Pull {
         self.finished
     }
 
-    /// Fails with [`Error::Deleted`] if the consumer started from a cursor and its stream has since been deleted.
-    pub(crate) fn check_not_deleted(&self) -> Result<()> {
-        self.state.check_open()?;
-        let feed = self.state.feed.as_ref();
-        feed.fetch_newest(&[self.stream.id()])?;
-        self.incarnation
-            .map_or(Ok(()), |incarnation| incarnation.check(feed))
-            .map_err(|error| error.named(&self.stream))
+    /// Returns whether there is nothing left to read or save.
+    #[cfg(feature = "async")]
+    pub(super) fn is_done(&self) -> bool {
+        self.finished && self.cursor.as_deref().and_then(PullCursor::unsaved).is_none()
+    }
+
+    /// Runs `read`, and returns an empty batch if `interrupt` ends it.
+    pub(super) fn interruptibly(
+        &mut self,
+        interrupt: &Interrupt,
+        read: impl FnOnce(&mut Self) -> Result<Vec<Record>>,
+    ) -> Result<Vec<Record>> {
+        let result = interrupt.scope(|| read(self));
+        self.was_interrupted = result.as_ref().is_err_and(|error| interrupt.explains(error));
+        if !self.was_interrupted {
+            return result;
+        }
+        self.reader.rewind();
+        Ok(Vec::new())
+    }
+
+    fn wait_for_batch(&mut self, deadline: Option<Instant>) -> Result<Vec<Record>> {
+        loop {
+            if let Some(batch) = self.read_or_save()? {
+                return Ok(batch);
+            }
+            if self.prepare_wait()? && !self.waker.wait(deadline) {
+                return Ok(Vec::new());
+            }
+        }
+    }
+
+    /// Like [`try_next_batch`](Self::try_next_batch), but saves the cursor if the consumer is about to wait or stop.
+    fn read_or_save(&mut self) -> Result<Option<Vec<Record>>> {
+        self.wait_error.take().map_or(Ok(()), Err)?;
+        self.waker.reset();
+        let result = self.try_next_batch().map_err(|error| error.named(&self.stream));
+        self.is_caught_up = matches!(result, Ok(None));
+        let Some(cursor) = &self.cursor else { return result };
+        match &result {
+            Ok(Some(batch)) if !batch.is_empty() => {}
+            Ok(_) => cursor.save()?,
+            Err(error) if error.is_unavailable() => {}
+            // The reader does not report its error twice, whereas a failed save is repeated.
+            Err(_) => _ = cursor.save(),
+        }
+        result
     }
 
     /// Like `next_batch` with a zero timeout, but returns `None` unless other consumers have done the reading.
@@ -169,8 +268,10 @@ impl Pull {
         self.waker.reset();
         let mut records = Records::default();
         self.reader.read_shared(feed, self.limits, false, &mut records)?;
-        let is_deleted = self.incarnation.is_some_and(|incarnation| incarnation.check(feed).is_err());
-        if is_deleted || self.reader.needs_sync(feed, &records) {
+        let cursor = self.cursor.as_deref();
+        let is_deleted = cursor.is_some_and(|cursor| cursor.incarnation.check(feed).is_err());
+        let must_save = records.is_empty() && cursor.and_then(PullCursor::unsaved).is_some();
+        if is_deleted || must_save || self.reader.needs_sync(feed, &records) {
             return None;
         }
         self.is_caught_up = records.is_empty();
@@ -187,10 +288,15 @@ impl Pull {
         self.state.check_open()?;
         let feed = self.state.feed.as_ref();
         let mut records = Records::default();
+        // A slow network may never deliver a full page in time. Later pages grow again.
+        let limits = match mem::take(&mut self.was_interrupted) {
+            true => BatchLimits { records: 1, ..self.limits },
+            false => self.limits,
+        };
         let mut read = |records: &mut Records| {
-            let result = self.reader.read_batch(feed, self.limits, None, records).map(drop);
-            match self.incarnation {
-                Some(incarnation) => incarnation.check_read(feed, result),
+            let result = self.reader.read_batch(feed, limits, None, records).map(drop);
+            match &self.cursor {
+                Some(cursor) => cursor.incarnation.check_read(feed, result),
                 None => result,
             }
         };

@@ -40,6 +40,16 @@ impl Deref for Records {
     }
 }
 
+/// Where a reader's last batch has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchEnd {
+    /// The batch was shared, or reached the end of the stream.
+    Current,
+    /// The batch ended with a page from a server, although more records were committed.
+    Page,
+    Elsewhere,
+}
+
 /// Reads a range of a stream in batches, opening the underlying reader on demand.
 pub(super) struct BatchReader {
     stream: StreamId,
@@ -63,8 +73,7 @@ pub(super) struct BatchReader {
     /// Whether an error has been returned since the last record. Only `reader` knows where to continue.
     has_failed: bool,
     shared: Option<Arc<SharedReader>>,
-    /// Whether the last batch was shared or reached the end of the stream.
-    is_current: bool,
+    batch_end: BatchEnd,
     /// The cursor whose state a remote feed returns with the records.
     cursor: Option<String>,
 }
@@ -85,7 +94,7 @@ impl BatchReader {
             error: None,
             has_failed: false,
             shared: None,
-            is_current: false,
+            batch_end: BatchEnd::Elsewhere,
             cursor: None,
         }
     }
@@ -205,10 +214,10 @@ impl BatchReader {
             self.shared.as_ref().filter(|_| self.is_sharing() && !self.check_fork && !self.has_failed)?;
         let last = self.end.unwrap_or(SeqId::MAX).min(self.horizon(feed));
         let committed = feed.committed(self.stream).min(last);
-        let request =
-            Request { position: self.position, last, limits, is_current: self.is_current, may_block };
+        let is_current = self.batch_end == BatchEnd::Current;
+        let request = Request { position: self.position, last, limits, is_current, may_block };
         records.shared = Some(shared.read(feed, committed, request)?);
-        self.is_current = true;
+        self.batch_end = BatchEnd::Current;
         self.rewind();
         Some(self.end_batch(records, committed))
     }
@@ -230,19 +239,19 @@ impl BatchReader {
         horizon: SeqId,
         records: &mut Vec<Record>,
     ) -> Result<()> {
-        self.is_current = false;
+        self.batch_end = BatchEnd::Elsewhere;
         let committed = feed.committed(self.stream);
         let mut bytes = 0;
         while records.len() < limits.records {
             let Some(next) = self.next(feed, limits).transpose() else {
-                self.is_current = true;
+                self.batch_end = BatchEnd::Current;
                 break;
             };
             self.has_failed = next.is_err();
             match next {
                 Ok(record) if record.seq_id > horizon => {
                     self.rewind();
-                    self.is_current = true;
+                    self.batch_end = BatchEnd::Current;
                     break;
                 }
                 Ok(record) if !records.is_empty() && bytes + record.payload.len() as u64 > limits.bytes => {
@@ -253,12 +262,15 @@ impl BatchReader {
                     self.check_fork = false;
                     bytes += record.payload.len() as u64;
                     let is_last = Some(record.seq_id) == last;
-                    // Under a steady load, asking a server for what has arrived meanwhile would delay every batch
-                    // until it is full.
-                    let would_wait = record.seq_id >= committed
-                        && self.reader.as_ref().is_some_and(|reader| reader.needs_request());
+                    // Another request would delay the batch, and its surplus is discarded if the turn ends. Only a retry
+                    // needs more, to repeat its batch.
+                    let ends_page =
+                        last.is_none() && self.reader.as_ref().is_some_and(|reader| reader.needs_request());
+                    if ends_page && record.seq_id < committed {
+                        self.batch_end = BatchEnd::Page;
+                    }
                     records.push(record);
-                    if is_last || would_wait {
+                    if is_last || ends_page {
                         break;
                     }
                 }
@@ -297,10 +309,10 @@ impl BatchReader {
         }
     }
 
-    /// Returns `true` if `records`, the last batch, ended because of its size in bytes or a read error.
+    /// Returns `true` if `records`, the last batch, ended because of its size in bytes, its page or a read error.
     pub(super) fn stopped_early(&self, records: &Records) -> bool {
         let is_cut = records.shared.as_ref().is_some_and(|shared| shared.stopped_early);
-        is_cut || self.lookahead.is_some() || self.error.is_some()
+        is_cut || self.batch_end == BatchEnd::Page || self.lookahead.is_some() || self.error.is_some()
     }
 
     pub(super) fn position(&self) -> SeqId {

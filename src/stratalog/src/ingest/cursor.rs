@@ -65,9 +65,15 @@ impl CollectionCursor {
         let ingest = &self.collection.ingest;
         let id = self.collection.id();
         ingest.0.backend.check_open()?;
-        Ok(crate::log::metadata::claims::advance_async(ingest.0.hub.feed.clone(), id, &self.name, to)
-            .await
-            .map_err(|error| error.named(&self.collection.name))?)
+        Ok(crate::log::metadata::claims::advance_async(
+            ingest.pool(),
+            ingest.0.hub.feed.clone(),
+            id,
+            &self.name,
+            to,
+        )
+        .await
+        .map_err(|error| error.named(&self.collection.name))?)
     }
 
     /// Durably moves the cursor back to a SeqId.

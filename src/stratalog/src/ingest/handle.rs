@@ -284,7 +284,7 @@ impl Ingest {
     pub async fn sync_async(&self) -> Result<()> {
         self.feed().check_process()?;
         let ingest = self.clone();
-        crate::pool::unblock(move || ingest.sync())?.await
+        self.pool().run(move || ingest.sync())?.await
     }
 
     /// Returns the operations that the service and the other programs of this project need.
@@ -462,7 +462,7 @@ impl Ingest {
     pub async fn close_async(&self) -> Result<()> {
         self.feed().check_process()?;
         let ingest = self.clone();
-        crate::pool::unblock(move || ingest.close())?.await
+        self.pool().run(move || ingest.close())?.await
     }
 
     /// Returns the size of the async appends that have yet to reach the backend, or `None` if there is none.
@@ -488,6 +488,11 @@ impl Ingest {
 
     pub(super) fn feed(&self) -> &dyn Feed {
         &*self.0.hub.feed
+    }
+
+    #[cfg(feature = "async")]
+    pub(super) fn pool(&self) -> &crate::pool::BlockingPool {
+        &self.0.async_appends.pool
     }
 
     /// Refreshes the status of a remote collection and keeps it cached until the returned guard is dropped.

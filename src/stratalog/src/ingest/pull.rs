@@ -27,8 +27,14 @@ use crate::{Record, SeqId, StreamName, hub};
 /// packages.append([OperationRecord::add("libc6")])?;
 ///
 /// let mut pull = packages.pull(Start::cursor("indexer"))?;
-/// assert_eq!(pull.next_batch(None)?[0].record.id(), "libc6");
-/// packages.cursor("indexer").advance(pull.seq_id())?;
+/// # let is_running = || packages.cursor("indexer").backlog().is_ok_and(|records| records > 0);
+/// while is_running() {
+///     for entry in pull.next_batch(std::time::Duration::from_secs(1))? {
+///         println!("{}", entry.record.id());
+///     }
+///     pull.acknowledge()?;
+/// }
+/// pull.save()?;
 /// # Ok::<(), stratalog::ingest::Error>(())
 /// ```
 #[derive(Debug)]
@@ -51,12 +57,34 @@ impl Pull {
     /// # Errors
     /// Returns the errors of a [stream's `next_batch`](crate::Pull::next_batch). A record that cannot be decoded is
     /// reported as [`Error::NotARecord`] after the records that precede it, and the next call continues past it.
-    /// To skip it for good, advance the cursor to the SeqId in the error.
+    /// To skip it for good, acknowledge a later batch, or advance the cursor to the SeqId in the error.
     pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<LogRecord>> {
         if self.decoder.records.is_empty() {
             self.decoder.records = self.raw.next_batch(timeout)?.into();
         }
         self.decoder.next_batch()
+    }
+
+    /// Marks the batches returned so far as processed, so that the cursor may pass them.
+    ///
+    /// This saves the cursor if the consumer has caught up, and about every 100 ms while it is behind. It covers **all**
+    /// earlier batches. If you cannot process one, retry it or stop, instead of going on to the next.
+    ///
+    /// # Errors
+    /// Returns the errors of a [stream's `acknowledge`](crate::Pull::acknowledge).
+    pub fn acknowledge(&mut self) -> Result<()> {
+        Ok(self.raw.acknowledge_through(self.decoder.position)?)
+    }
+
+    /// Saves the acknowledged position now, so that a stop repeats no acknowledged batch.
+    ///
+    /// This acknowledges nothing itself, so it is also correct after a batch has failed. It waits for a server for only
+    /// three seconds, whatever the client's deadline.
+    ///
+    /// # Errors
+    /// Returns the errors of [`acknowledge`](Self::acknowledge).
+    pub fn save(&mut self) -> Result<()> {
+        Ok(self.raw.save()?)
     }
 
     /// Waits until [`next_batch`](Self::next_batch) may have something new to return. Works with any executor.
@@ -72,7 +100,7 @@ impl Pull {
     /// Converts this consumer into a [`Stream`](futures_core::Stream) of batches. Requires the `async` feature.
     #[cfg(feature = "async")]
     pub fn into_stream(self) -> BatchStream {
-        BatchStream { raw: Some(self.raw.into_stream()), decoder: self.decoder }
+        BatchStream { raw: self.raw.into_stream(), decoder: self.decoder }
     }
 
     /// Returns the SeqId of the last record returned, or the start position before the first batch.
@@ -86,12 +114,6 @@ impl Pull {
     pub fn is_finished(&self) -> bool {
         self.raw.is_finished() && self.decoder.records.is_empty()
     }
-
-    /// Fails if the consumer started from a cursor and its collection has since been deleted.
-    #[doc(hidden)]
-    pub fn check_not_deleted(&self) -> Result<()> {
-        Ok(self.raw.check_not_deleted()?)
-    }
 }
 
 /// An asynchronous stream of a collection's batches, created by [`Pull::into_stream`]. Requires the `async` feature.
@@ -102,25 +124,40 @@ impl Pull {
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct BatchStream {
-    /// This is `None` once the stream has ended.
-    raw: Option<hub::BatchStream>,
+    raw: hub::BatchStream,
     decoder: Decoder,
 }
 
 #[cfg(feature = "async")]
 impl BatchStream {
     /// Returns the SeqId of the last record yielded, or the start position before the first batch.
-    ///
-    /// After processing a batch, store this with [`advance_async`](super::CollectionCursor::advance_async).
     #[must_use]
     pub fn seq_id(&self) -> SeqId {
         self.decoder.position
     }
 
+    /// Marks the batches yielded so far as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
+    ///
+    /// If the future is dropped after its first poll, the batches stay acknowledged, and a later call saves them.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Pull::acknowledge`].
+    pub async fn acknowledge(&mut self) -> Result<()> {
+        Ok(self.raw.acknowledge_through(self.decoder.position).await?)
+    }
+
+    /// Saves the acknowledged position now, even if the stream has ended. See [`Pull::save`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Pull::acknowledge`].
+    pub async fn save(&mut self) -> Result<()> {
+        Ok(self.raw.save().await?)
+    }
+
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<LogRecord>>>> {
-        let Some(raw) = &mut self.raw else { return Poll::Ready(None) };
         if self.decoder.records.is_empty() {
-            let Some(records) = ready!(futures_core::Stream::poll_next(Pin::new(raw), context)) else {
+            let Some(records) = ready!(futures_core::Stream::poll_next(Pin::new(&mut self.raw), context))
+            else {
                 return Poll::Ready(None);
             };
             self.decoder.records = records?.into();
@@ -136,7 +173,7 @@ impl futures_core::Stream for BatchStream {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let batch = ready!(self.poll_batch(context));
         if !matches!(batch, Some(Ok(_))) {
-            self.raw = None;
+            self.raw.end();
             self.decoder.records.clear();
         }
         Poll::Ready(batch)
@@ -146,7 +183,7 @@ impl futures_core::Stream for BatchStream {
 #[cfg(feature = "async")]
 impl futures_core::FusedStream for BatchStream {
     fn is_terminated(&self) -> bool {
-        self.raw.is_none()
+        self.raw.is_terminated() && self.decoder.records.is_empty()
     }
 }
 

@@ -19,7 +19,10 @@ pub use crate::ingest::admin::IngestAdmin;
 pub use crate::ingest::json::{parse_metadata, write_metadata};
 pub use crate::log::CommitObserver;
 pub use crate::log::cancellation::Cancellation;
+pub use crate::log::deferred::{as_waker, check_not_in_waker};
 pub use crate::log::stats::{CheckpointStats, DirectoryStats, FileStats, SegmentPin, SegmentStats};
+#[cfg(unix)]
+pub use crate::storage::descriptors::{avoid_standard_descriptors, fill_standard_descriptors};
 pub use crate::storage::location::Location;
 
 /// Logs and counts the failure of a background task, as the library does for its own.

@@ -107,15 +107,18 @@ pub(crate) fn in_waker() -> bool {
     IN_WAKER.try_with(Cell::get).unwrap_or(false)
 }
 
-/// Fails in a waker. It may be running on the committer, so waiting for a commit could deadlock.
+/// Checks that the thread may wait for the log.
+///
+/// # Errors
+/// Fails in a waker, which may be running on the thread that has to complete the call.
 #[inline]
-pub(crate) fn check_not_in_waker() -> Result<()> {
+pub fn check_not_in_waker() -> Result<()> {
     if in_waker() { Err(waker_error()) } else { Ok(()) }
 }
 
 #[cold]
 fn waker_error() -> Error {
-    let message = "a waker cannot write to the log or close it; schedule the task instead of running it";
+    let message = "a waker cannot write to the log, close it or wait for a server; schedule the task instead of running it";
     Error::Invalid(message.to_owned())
 }
 
@@ -126,7 +129,12 @@ pub(crate) fn outside_waker<T>(call: impl FnOnce() -> T) -> T {
 
 /// Calls `waker` and catches any panic, so that a faulty executor cannot affect the leader or other waiters.
 pub(crate) fn wake(waker: Waker) {
-    if let Err(payload) = with_in_waker(true, || catch_unwind(AssertUnwindSafe(|| waker.wake()))) {
+    as_waker(|| waker.wake());
+}
+
+/// Runs `call`, which may wake a caller's task, under the rules for wakers: it cannot wait for a log, and a panic is caught.
+pub fn as_waker(call: impl FnOnce()) {
+    if let Err(payload) = with_in_waker(true, || catch_unwind(AssertUnwindSafe(call))) {
         drop_catching_panic(payload);
     }
 }

@@ -8,6 +8,7 @@ use std::task::{Poll, Waker};
 
 use crate::error::Result;
 use crate::log::deferred::{check_not_in_waker, wake};
+use crate::pool::BlockingPool;
 use crate::sync::{Condvar, Mutex};
 
 /// A queue of calls. It occupies at most one thread, however many of them are waiting.
@@ -15,6 +16,8 @@ use crate::sync::{Condvar, Mutex};
 pub(crate) struct InOrder {
     state: Mutex<State>,
     call_finished: Condvar,
+    /// Also runs those calls of the handle whose order does not matter.
+    pub(crate) pool: BlockingPool,
 }
 
 #[derive(Default)]
@@ -51,7 +54,7 @@ impl InOrder {
         let mut state = self.state.lock();
         if state.running.is_none() {
             let queue = Arc::clone(self);
-            crate::pool::unblock(move || queue.run_all())?.detach();
+            self.pool.run(move || queue.run_all())?.detach();
             state.running = Some(state.next_key);
         }
         let entry = Entry { queue: Arc::clone(self), key: state.next_key };

@@ -6,8 +6,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::error::Result;
+use super::error::{Error, Result};
 use crate::log::Appended;
+use crate::log::deferred::in_waker;
 use crate::sync::thread::{self, Thread};
 
 /// A batch in flight. Await it on any executor, or block with [`wait`](Self::wait).
@@ -17,7 +18,7 @@ use crate::sync::thread::{self, Thread};
 /// Dropping it cancels the batch only if `append_async` has yet to pass that to the backend. Otherwise the batch
 /// still precedes this process's later writes to the collection.
 /// It keeps the log open, even after the last handle is dropped. Its waker should only schedule a task, as
-/// ordinary executors do. A local log refuses writes from a waker.
+/// ordinary executors do. In a waker, a call that would wait for the log gets an error.
 #[must_use = "a batch is not known to be committed until `wait` or `.await` succeeds"]
 pub struct PendingAppend {
     future: Pin<Box<dyn Future<Output = Result<Appended>> + Send>>,
@@ -36,7 +37,8 @@ impl PendingAppend {
     /// Blocks until the batch is committed.
     ///
     /// # Errors
-    /// Returns the error that prevented the commit.
+    /// Returns the error that prevented the commit. In a waker, this returns [`Error::OutcomeUnknown`] instead of
+    /// blocking.
     pub fn wait(self) -> Result<Appended> {
         let mut future = self.future;
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
@@ -44,6 +46,11 @@ impl PendingAppend {
         loop {
             match future.as_mut().poll(&mut context) {
                 Poll::Ready(result) => return result,
+                Poll::Pending if in_waker() => {
+                    let reason = "a waker cannot wait for a commit; schedule the task instead of running it"
+                        .to_owned();
+                    return Err(Error::OutcomeUnknown { address: "the log".to_owned(), reason });
+                }
                 Poll::Pending => thread::park(),
             }
         }

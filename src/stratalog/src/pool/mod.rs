@@ -28,7 +28,7 @@ use crate::sync::{Condvar, Instant, Mutex, MutexGuard};
 use crate::telemetry;
 
 #[cfg(feature = "async")]
-pub(crate) use unblock::unblock;
+pub(crate) use unblock::BlockingPool;
 
 const THREAD_NAME: &str = "stratalog";
 /// Callbacks may run an interpreter such as Python, which expects the usual stack size of a POSIX thread.

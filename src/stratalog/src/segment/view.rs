@@ -22,11 +22,36 @@ const MIN_PREFETCH_RECORD_BYTES: usize = 512;
 /// The prefetch distance in bytes. Throughput is not sensitive to the exact value.
 const PREFETCH_DISTANCE: usize = 4 << 10;
 
-/// A window onto a segment: all committed bytes if the file is mapped, or else the most recent read.
-#[derive(Debug, Clone)]
-pub(crate) struct View {
+/// Consecutive bytes of a segment file.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Window {
     pub(super) start: u64,
     pub(super) bytes: Bytes,
+}
+
+impl Window {
+    #[inline]
+    fn get(&self, position: u64, len: usize) -> Option<&[u8]> {
+        let from = usize::try_from(position.checked_sub(self.start)?).ok()?;
+        self.bytes.get(from..from.checked_add(len)?)
+    }
+
+    /// Like [`get`](Self::get), but consumes the window to save a reference count.
+    fn into_slice(mut self, position: u64, len: usize) -> Option<Bytes> {
+        self.get(position, len).filter(|slice| !slice.is_empty())?;
+        self.bytes.advance((position - self.start) as usize);
+        self.bytes.truncate(len);
+        Some(self.bytes)
+    }
+}
+
+/// What a reader has loaded of a segment.
+#[derive(Debug, Clone)]
+pub(crate) struct View {
+    /// All committed bytes if the file is mapped, or else the most recent read of a frame.
+    pub(super) frames: Window,
+    /// Some records of a large batch, of which `frames` need only have the header and the table.
+    pub(super) part: Option<Window>,
     /// The segment's salt, set when the view is filled.
     pub(super) salt: u32,
     verifier: RecordVerifier,
@@ -37,8 +62,8 @@ impl View {
     /// Creates a view for random access.
     pub(crate) fn random_access() -> Self {
         View {
-            start: 0,
-            bytes: Bytes::new(),
+            frames: Window::default(),
+            part: None,
             salt: 0,
             verifier: RecordVerifier::default(),
             read_ahead: RANDOM_READ_BYTES,
@@ -58,8 +83,7 @@ impl View {
 
     #[inline]
     pub(super) fn peek(&self, position: u64, len: usize) -> Option<&[u8]> {
-        let from = usize::try_from(position.checked_sub(self.start)?).ok()?;
-        self.bytes.get(from..from.checked_add(len)?)
+        self.frames.get(position, len)
     }
 
     /// Loads the frame at `position`. Returns `false` if its header is invalid or it is not entirely in view.
@@ -75,8 +99,8 @@ impl View {
     /// Returns the bytes in view from `position` on.
     #[inline]
     fn tail(&self, position: u64) -> &[u8] {
-        let from = position.checked_sub(self.start).and_then(|from| usize::try_from(from).ok());
-        from.and_then(|from| self.bytes.get(from..)).unwrap_or_default()
+        let from = position.checked_sub(self.frames.start).and_then(|from| usize::try_from(from).ok());
+        from.and_then(|from| self.frames.bytes.get(from..)).unwrap_or_default()
     }
 
     /// See [`FrameHeader::stride`].
@@ -120,25 +144,22 @@ impl View {
 
     /// Converts a slice of this view to `Bytes` without copying.
     pub(crate) fn share(&self, slice: &[u8]) -> Bytes {
-        self.bytes.slice_ref(slice)
+        let part = self.part.as_ref().filter(|part| part.bytes.as_ptr_range().contains(&slice.as_ptr()));
+        part.unwrap_or(&self.frames).bytes.slice_ref(slice)
     }
 
     /// Consumes the view and returns `len` bytes at offset `start` of `frame` without copying.
-    pub(crate) fn into_slice(mut self, frame: &Frame, start: usize, len: usize) -> Bytes {
-        let from = frame.position.saturating_sub(self.start) as usize + start;
-        if len == 0 || from + len > self.bytes.len() {
-            return Bytes::new();
-        }
-        self.bytes.advance(from);
-        self.bytes.truncate(len);
-        self.bytes
+    pub(crate) fn into_slice(self, frame: &Frame, start: usize, len: usize) -> Bytes {
+        let position = frame.position + start as u64;
+        let from_part = self.part.and_then(|part| part.into_slice(position, len));
+        from_part.or_else(|| self.frames.into_slice(position, len)).unwrap_or_default()
     }
 
     /// Returns the table entry of record `i`.
     #[inline]
     pub(crate) fn entry(&self, frame: &Frame, i: usize) -> Option<RecordEntry> {
         let offset = FRAME_HEADER_BYTES + i * RECORD_ENTRY_BYTES;
-        frame::entry(self.slice(frame, offset, RECORD_ENTRY_BYTES), 0)
+        frame::entry(self.peek(frame.position + offset as u64, RECORD_ENTRY_BYTES)?, 0)
     }
 
     /// Verifies and returns the record at offset `start` of `frame`. Error offsets are relative to the frame.
@@ -167,21 +188,10 @@ impl View {
     /// Returns `len` bytes at offset `start` of `frame`.
     #[inline]
     pub(crate) fn slice(&self, frame: &Frame, start: usize, len: usize) -> &[u8] {
-        self.peek(frame.position + start as u64, len).unwrap_or_default()
-    }
-
-    /// Verifies record `i` and returns its offset within the frame and its length.
-    pub(crate) fn nth_record(&self, frame: &Frame, i: usize) -> Result<(usize, usize), FormatError> {
-        let entry = (i < frame.header.count as usize).then(|| self.entry(frame, i)).flatten();
-        let Some(entry) = entry else {
-            return Err(FormatError::new(
-                8,
-                format!("record {i}"),
-                format!("{} records", frame.header.count),
-            ));
-        };
-        let start = self.record_start(frame, i);
-        self.record(frame, entry, start).map(|record| (start, record.len()))
+        let position = frame.position + start as u64;
+        // The part comes first. `frames` may have an unverified copy of a record, which lacks only its padding.
+        let from_part = self.part.as_ref().and_then(|part| part.get(position, len));
+        from_part.or_else(|| self.peek(position, len)).unwrap_or_default()
     }
 
     /// Returns the offset of record `i` within the frame.
@@ -194,7 +204,8 @@ impl View {
 
 /// A frame with a verified header and table. Its records are verified as they are read.
 ///
-/// The frame's bytes remain in the [`View`] that loaded it until another frame is loaded.
+/// The header and the table remain in the [`View`] that loaded them until another frame is loaded. A record may first
+/// need [`load_records`](super::OpenSegment::load_records).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Frame {
     pub(crate) header: FrameHeader,

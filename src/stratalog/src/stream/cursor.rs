@@ -13,6 +13,9 @@ use crate::log::{Cursor, Reader};
 /// A cursor durably stores how far a consumer has processed a stream, and keeps later records from being
 /// purged. It exists from the time it is first opened or advanced. Its name must have 1 to 255 bytes.
 ///
+/// Subscriptions and [pull consumers](crate::Pull) advance their cursors for you. Each advance takes a commit, so a
+/// consumer that does so itself should save once for many records.
+///
 /// # Examples
 ///
 /// ```
@@ -21,11 +24,14 @@ use crate::log::{Cursor, Reader};
 /// orders.append(["created", "paid"])?;
 ///
 /// let billing = orders.cursor("billing");
+/// let mut position = billing.open()?.seq_id;
 /// for record in billing.read()? {
 ///     let record = record?;
-///     // Process the record before saving the position, so that a crash cannot skip it.
-///     billing.advance(record.seq_id)?;
+///     println!("{:?}", record.payload);
+///     position = record.seq_id;
 /// }
+/// // Process the records before saving the position, so that a crash cannot skip any.
+/// billing.advance(position)?;
 /// assert_eq!(billing.backlog(), 0);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -100,11 +106,17 @@ impl StreamCursor {
     /// orders.append(["created", "paid"])?;
     ///
     /// let billing = orders.cursor("billing");
+    /// let mut position = billing.open()?.seq_id;
+    /// # let save_total_durably = |_| std::io::Result::Ok(());
+    /// let mut total = 0;
     /// for record in billing.read()? {
     ///     let record = record?;
-    ///     // Save the work first. After a crash, the consumer receives whatever follows the cursor.
-    ///     billing.advance(record.seq_id)?;
+    ///     total += record.payload.len();
+    ///     position = record.seq_id;
     /// }
+    /// // Save the work first. After a crash, the consumer receives whatever follows the cursor.
+    /// save_total_durably(total)?;
+    /// billing.advance(position)?;
     /// assert_eq!(billing.backlog(), 0);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -127,7 +139,8 @@ impl StreamCursor {
     pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
         self.stream.engine().check_process()?;
         let engine = self.stream.log.engine.clone();
-        crate::log::metadata::claims::advance_async(engine, self.stream.id, &self.name, to)
+        let pool = &self.stream.log.async_appends.pool;
+        crate::log::metadata::claims::advance_async(pool, engine, self.stream.id, &self.name, to)
             .await
             .map_err(|error| error.named(&self.stream.name))
     }

@@ -1,5 +1,6 @@
 //! Tests for subscriptions and pull consumers.
 
+mod acknowledgements;
 mod batch_stream;
 mod collections;
 mod cursor_syncs;

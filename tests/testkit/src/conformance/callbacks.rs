@@ -215,6 +215,36 @@ pub(super) fn submit_in_waker_returns(ingest: &Client) -> TestResult {
     Ok(())
 }
 
+pub(super) fn waker_gets_an_error_instead_of_waiting(ingest: &Client) -> TestResult {
+    let last = ingest.submit_embedding(collection(2), &record(0))?;
+    let results = run_in_waker(ingest, move |ingest| {
+        let target = ingest.collection(collection(2));
+        // Whether these have to wait depends on the backend.
+        let _ = target.stats();
+        let _ = ingest.collection(collection(3)).submit([record(1)]).and_then(|pending| pending.wait());
+        [
+            target.append([record(1)]).map(drop),
+            target.cursor("c").advance(last).map(drop),
+            target.set_attribute("key", "value"),
+            target.delete(),
+        ]
+    })?;
+    for result in results {
+        assert_err!(result, error if error.kind() == stratalog::ErrorKind::InvalidArgument);
+    }
+    assert_eq!(seq_ids(&ingest.read(2)?), [last]);
+    assert_eq!(ingest.cursor(2, "c")?, None);
+    Ok(())
+}
+
+pub(super) fn waker_can_drop_a_consumer_of_all_collections(ingest: &Client) -> TestResult {
+    (2..20).try_for_each(|n| ingest.fill(n, 1).map(drop))?;
+    let all = ingest.subscribe_all(stratalog::Start::cursor("c"), |_, _| Ok(()))?;
+    run_in_waker(ingest, move |_| drop(all))?;
+    crate::wait_until("its subscriptions end", || ingest.status().unwrap().subscriptions.is_empty());
+    Ok(())
+}
+
 pub(super) fn waker_can_unsubscribe_while_callback_submits(ingest: &Client) -> TestResult {
     let client = ingest.clone();
     let (tx, rx) = mpsc::channel();

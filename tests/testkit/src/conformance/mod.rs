@@ -47,6 +47,7 @@ mod lifecycle;
 mod lists;
 mod offsets;
 mod positions;
+mod pulls;
 mod purges;
 mod records;
 mod subscriptions;
@@ -286,6 +287,8 @@ cases! { $
         callback_can_subscribe
         callback_can_advance_cursor
         submit_in_waker_returns
+        waker_gets_an_error_instead_of_waiting
+        waker_can_drop_a_consumer_of_all_collections
         waker_can_unsubscribe_while_callback_submits
         close_in_waker_returns
         panicking_waker_does_not_block_submits
@@ -327,6 +330,13 @@ cases! { $
         rollback_in_a_turn_is_replayed
         callback_can_save_each_batch_of_a_turn
         save_by_a_callback_does_not_undo_a_rollback
+    }
+    pulls {
+        pull_saves_only_acknowledged_batches
+        pull_saves_before_it_waits
+        pull_saves_at_the_end_of_a_turn_a_range_and_a_collection
+        pull_does_not_undo_a_rollback
+        pull_does_not_revive_the_cursor_of_a_deleted_collection
     }
     lists {
         each_read_of_a_list_has_its_own_result

@@ -17,7 +17,7 @@ use std::time::Duration;
 use supervisor::Supervisor;
 
 use super::{Ingest, LogRecord, Result};
-use crate::hub::Health;
+use crate::hub::{Health, Interrupt};
 use crate::sync::Instant;
 use crate::{
     ConsumeError, Error as LogError, SeqId, StreamId, StreamName, SubscribeOptions, SubscriptionId,
@@ -108,6 +108,21 @@ impl Subscriptions {
     /// # Errors
     /// Returns the errors of [`Subscription::wait_for`](crate::Subscription::wait_for), and the one that keeps the
     /// collection's subscription from starting. Also fails if the collection does not exist or is deleted.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use stratalog::ingest::Error;
+    ///
+    /// # fn wait(indexer: stratalog::ingest::Subscriptions, last: stratalog::SeqId) -> Result<(), Error> {
+    /// match indexer.wait_for("packages", last, Duration::from_secs(1)) {
+    ///     Err(Error::Log(stratalog::Error::TimedOut { .. })) => println!("the consumer is still behind"),
+    ///     result => result?,
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn wait_for(
         &self,
         collection: impl Into<StreamName>,
@@ -117,10 +132,16 @@ impl Subscriptions {
         let Supervisor { ingest, roster, .. } = &*self.0;
         let collection = collection.into();
         let deadline = timeout.into().and_then(|timeout| Instant::now().checked_add(timeout));
+        let late = Interrupt::soon_after(deadline);
         let mut obsolete = None;
         loop {
             // This also brings a remote collection's deletions up to date.
-            let status = ingest.collection(&collection).stats()?;
+            let status = match late.scope(|| ingest.collection(&collection).stats()) {
+                Err(error) if late.explains(&error.clone().into()) => {
+                    return Err(LogError::TimedOut { stream: collection, seq_id }.into());
+                }
+                result => result?,
+            };
             if status.log_offsets.end.previous() <= status.last_deleted {
                 let message =
                     format!("cannot wait for collection {collection}: it has no records, or was deleted");

@@ -274,6 +274,7 @@ impl<'a> ClaimedCursor<'a> {
 /// follows the cancellation of the future.
 #[cfg(feature = "async")]
 pub(crate) async fn advance_async(
+    pool: &crate::pool::BlockingPool,
     store: Arc<dyn CursorStore>,
     stream: StreamId,
     name: &str,
@@ -283,10 +284,10 @@ pub(crate) async fn advance_async(
         let first = (store.clone(), name.to_owned());
         let second = (store.clone(), name.to_owned());
         let condition = move || ClaimedCursor::new(&*first.0, stream, &first.1).condition();
-        let condition = crate::pool::unblock(condition)?.await?;
+        let condition = pool.run(condition)?.await?;
         let advance =
             move || ClaimedCursor::new(&*second.0, stream, &second.1).try_advance(seq_id, condition);
-        if let Some(cursor) = crate::pool::unblock(advance)?.await? {
+        if let Some(cursor) = pool.run(advance)?.await? {
             return Ok(cursor);
         }
     }

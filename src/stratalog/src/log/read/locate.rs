@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::ids::StreamId;
+use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::log::read::Record;
 use crate::log::read::source::RecordSource;
 use crate::segment::{Frame, OpenSegment, Segment, View, search_first};
 
@@ -18,6 +19,7 @@ pub(super) type Remembered = HashMap<(StreamId, u64), u64>;
 
 /// A record in a frame whose header and table have been verified.
 pub(super) struct Located {
+    pub(super) open: Arc<OpenSegment>,
     pub(super) view: View,
     pub(super) frame: Frame,
     /// The index of the record in the frame.
@@ -27,6 +29,27 @@ pub(super) struct Located {
 impl Located {
     pub(super) fn seq(&self) -> u64 {
         self.frame.header.first_seq + self.index
+    }
+
+    pub(super) fn log_offset(&self) -> u64 {
+        self.frame.header.first_log_offset + self.index
+    }
+
+    /// Returns the stream that has appended the record.
+    pub(super) fn stream(&self) -> StreamId {
+        self.frame.header.stream
+    }
+
+    /// Reads and verifies the record.
+    #[inline]
+    pub(super) fn read(self) -> Result<Record> {
+        Ok(Record {
+            seq_id: SeqId(self.seq()),
+            stream: self.stream(),
+            log_offset: LogOffset(self.log_offset()),
+            unix_micros: self.frame.header.unix_micros,
+            payload: self.open.read_record(self.view, &self.frame, self.index as usize)?,
+        })
     }
 }
 
@@ -121,14 +144,14 @@ impl Search<'_> {
     }
 
     #[inline]
-    fn load(&self) -> Result<Option<Located>> {
-        let Some((open, position)) = &self.best else { return Ok(None) };
-        open.request_frames(&[*position]);
+    fn load(&mut self) -> Result<Option<Located>> {
+        let Some((open, position)) = self.best.take() else { return Ok(None) };
+        open.request_frames(&[position]);
         let mut view = View::random_access();
-        open.fill_header(&mut view, *position)?;
-        let Ok(frame) = open.frame_at(&mut view, *position)? else { return Ok(None) };
+        open.fill_header(&mut view, position)?;
+        let Ok(frame) = open.frame_at(&mut view, position)? else { return Ok(None) };
         let index = self.log_offset.wrapping_sub(frame.header.first_log_offset);
         let is_match = frame.header.is_batch_of(&self.stream) && index < frame.header.count.into();
-        Ok(is_match.then_some(Located { view, frame, index }))
+        Ok(is_match.then_some(Located { open, view, frame, index }))
     }
 }

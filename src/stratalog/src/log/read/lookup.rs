@@ -15,6 +15,12 @@ use crate::segment::{OpenSegment, Segment, View, by_time, search_first};
 
 /// Implements [`Log::record`](crate::Log::record).
 pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option<Record>> {
+    locate_seq_id(source, seq_id)?.map(Located::read).transpose()
+}
+
+/// Like [`read_record`], but only finds the record.
+#[inline(always)]
+pub(super) fn locate_seq_id(source: &RecordSource, seq_id: SeqId) -> Result<Option<Located>> {
     let segments = source.store.segments();
     let index = segments.partition_point(|segment| segment.base() <= seq_id.0);
     let Some(segment) = index.checked_sub(1).and_then(|index| segments.get(index)) else {
@@ -35,7 +41,7 @@ pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option
         }
         // Compaction merged the segment into its predecessor.
         Err(error) if error.is_not_found() && source.is_replaced(segment)? => {
-            return read_record(source, seq_id);
+            return locate_seq_id(source, seq_id);
         }
         open => open?,
     };
@@ -53,16 +59,7 @@ pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option
         return Err(metadata.purged_error(stream, purged));
     }
     let index = seq_id.0 - header.first_seq;
-    let (start, len) = view
-        .nth_record(&frame, index as usize)
-        .map_err(|error| error.in_file(segment.name(), frame.position))?;
-    Ok(Some(Record {
-        seq_id,
-        stream,
-        log_offset: LogOffset(header.first_log_offset + index),
-        unix_micros: header.unix_micros,
-        payload: view.into_slice(&frame, start, len),
-    }))
+    Ok(Some(Located { open, view, frame, index }))
 }
 
 /// Implements [`Stream::record`](crate::Stream::record).
@@ -72,18 +69,11 @@ pub(crate) fn read_stream_record(
     log_offset: LogOffset,
 ) -> Result<Option<Record>> {
     source.check_open()?;
-    if let Ok(Some(Located { view, frame, index })) = locate(source, stream, log_offset.0)
-        && let Ok((start, len)) = view.nth_record(&frame, index as usize)
+    if let Ok(Some(located)) = locate(source, stream, log_offset.0)
+        && let Ok(record) = located.read()
     {
-        let seq_id = SeqId(frame.header.first_seq + index);
-        let unix_micros = frame.header.unix_micros;
-        return Ok(Some(Record {
-            seq_id,
-            stream,
-            log_offset,
-            unix_micros,
-            payload: view.into_slice(&frame, start, len),
-        }));
+        // A fork may have inherited the record.
+        return Ok(Some(Record { stream, ..record }));
     }
     Reader::for_stream(Arc::clone(source), stream, &(log_offset..=log_offset)).next_record()
 }

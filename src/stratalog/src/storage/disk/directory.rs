@@ -13,6 +13,7 @@ use rustix::io::{Errno, retry_on_intr};
 use super::file_system::FileSystem;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
+use crate::storage::descriptors::avoid_standard_descriptors;
 use crate::storage::location::check_is_path;
 use crate::storage::{DirectoryEntry, ProcessGuard, platform};
 use crate::sync::Mutex;
@@ -88,7 +89,8 @@ impl Directory {
         check_is_path(path)?;
         let absolute_path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let display_path = absolute_path.display().to_string();
-        let handle = File::open(path).map_err(|e| Error::io("open directory", &display_path, e))?;
+        let handle = avoid_standard_descriptors(|| File::open(path))
+            .map_err(|e| Error::io("open directory", &display_path, e))?;
         let metadata = handle.metadata().map_err(|e| Error::io("stat", &display_path, e))?;
         if !metadata.is_dir() {
             return Err(Error::NotALog { directory: display_path, found: "a file".into() });
@@ -276,7 +278,8 @@ impl Directory {
         } else {
             DEFAULT_FILE_MODE
         });
-        Ok(File::from(retry_on_intr(|| rustix::fs::openat(&self.handle, name, flags, mode))?))
+        let open = || rustix::fs::openat(&self.handle, name, flags, mode);
+        avoid_standard_descriptors(|| Ok(retry_on_intr(open)?.into()))
     }
 
     /// Returns `true` if `name` currently refers to `file`.

@@ -1,6 +1,8 @@
 //! Operating system facilities: fork detection, resource limits, time and randomness.
 
 #[cfg(unix)]
+pub(crate) mod descriptors;
+#[cfg(unix)]
 mod unix;
 #[cfg(windows)]
 mod windows;

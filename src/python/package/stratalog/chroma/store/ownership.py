@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...errors import LockedError
+from .descriptors import write_text
 from .directory import Directory
 from .locks import POLL_SECONDS
 
@@ -57,7 +58,7 @@ class OwnerInfo(NamedTuple):
     def published(self, directory: Directory) -> Iterator[None]:
         """Keep this description in a locked directory until the block ends."""
         with suppress(OSError):  # The disk may be full.
-            directory.owner_file.write_text(json.dumps(self._asdict()))
+            write_text(directory.owner_file, json.dumps(self._asdict()))
         try:
             yield
         finally:

@@ -14,6 +14,8 @@ from uuid import uuid4
 
 from tqdm import tqdm  # type: ignore[import-untyped, unused-ignore]
 
+from .descriptors import open_descriptor
+
 logger = logging.getLogger("stratalog")
 
 PUBLISH_SECONDS = 0.5
@@ -86,7 +88,7 @@ class Task:
         with suppress(OSError):  # The directory may be read-only or full.
             if self._file is None:
                 self._path.parent.mkdir(exist_ok=True)
-                self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666)
+                self._file = open_descriptor(self._path, os.O_WRONLY | os.O_CREAT)
                 fcntl.flock(self._file, fcntl.LOCK_EX)
             os.pwrite(self._file, f"{self}\n".encode(), 0)
 

@@ -282,17 +282,25 @@ pub(super) trait Walker {
         true
     }
 
-    /// Handles the slow path, in which the frame is exhausted or its next record is corrupt.
+    /// Handles the slow path, in which the frame is exhausted or its next record is corrupt or has yet to be loaded.
     fn consume_slow(&mut self) -> Result<bool> {
         let walk = self.walk_mut();
-        let Some(SegmentPosition { segment, view, current, .. }) = &mut walk.location else {
+        let Some(SegmentPosition { segment, open: Some(open), view, current, .. }) = &mut walk.location
+        else {
             return Ok(false);
         };
         let Some(entry) = current.entry(view) else {
             walk.finished |= current.ends_range;
             return Ok(false);
         };
+        open.load_records(view, &current.frame, current.next..current.stop, current.start)?;
         let result = view.record(&current.frame, entry, current.start).map(|_| true);
+        // A writer on another machine does not see a follower's lock, and may have recycled the file.
+        if result.is_err() && walk.source.is_read_only() && matches!(walk.source.is_freed(segment), Ok(true))
+        {
+            walk.location = None;
+            return Ok(false);
+        }
         let result = result.map_err(|error| error.in_file(segment.name(), current.frame.position));
         current.consume(entry);
         self.update_position();

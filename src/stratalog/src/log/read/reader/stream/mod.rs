@@ -19,7 +19,7 @@ use crate::format::frame::FrameHeader;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::metadata::control_state::StreamPart;
 use crate::log::read::locate::locate;
-use crate::log::read::lookup::read_record;
+use crate::log::read::lookup::{locate_seq_id, read_record};
 use crate::log::read::source::RecordSource;
 
 /// A reader's position in its stream.
@@ -294,9 +294,9 @@ impl Walker for StreamReader {
         } else {
             // A reader that starts at a SeqId usually resumes after a record of its stream.
             let previous =
-                (!stream.offset_known).then(|| read_record(&walk.source, SeqId(walk.next_seq - 1)));
+                (!stream.offset_known).then(|| locate_seq_id(&walk.source, SeqId(walk.next_seq - 1)));
             let log_offset = match previous {
-                Some(Ok(Some(record))) if record.stream == stream.id => record.log_offset.0 + 1,
+                Some(Ok(Some(record))) if record.stream() == stream.id => record.log_offset() + 1,
                 _ => stream.next_log_offset,
             };
             // The search may fail on a segment that the reader does not need.

@@ -1,0 +1,226 @@
+"""How ``follow`` advances its cursor, and what each way of stopping repeats."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from stratalog import Collection, Ingest, Records, connect, errors
+
+from .conftest import TIMEOUT, service_process
+
+
+def filled(ingest: Ingest, count: int = 200, name: str = "notes") -> Collection:
+    notes = ingest.collection(name)
+    notes.append_columns(map(str, range(1, count + 1)))
+    return notes
+
+
+def saved(notes: Collection) -> int:
+    return notes.cursors()[0].log_offset
+
+
+async def until_unsaved(notes: Collection, batches: AsyncIterator[Records]) -> int:
+    """Read until the cursor is behind, and return the log offset of the last acknowledged record."""
+    while (acknowledged := (await anext(batches))[0].log_offset - 1) == saved(notes):
+        pass
+    return acknowledged
+
+
+@contextmanager
+def frozen(server: Any) -> Iterator[None]:
+    server.send_signal(signal.SIGSTOP)
+    try:
+        os.waitpid(server.pid, os.WUNTRACED)
+        yield
+    finally:
+        server.send_signal(signal.SIGCONT)
+
+
+def test_iterator_must_be_entered_once() -> None:
+    async def main(notes: Collection) -> None:
+        async with aclosing(notes.follow("c")) as batches:
+            with pytest.raises(errors.InvalidArgumentError, match=r"async with collection.follow\('c'\)"):
+                async for _ in batches:
+                    pass
+        assert notes.cursors() == []
+        async with notes.follow("c") as batches:
+            await anext(batches)
+        for call in (anext(batches), batches.__aenter__()):
+            with pytest.raises(errors.InvalidArgumentError):
+                await call
+        assert len(await anext(notes.follow("c", advance_cursor=False))) == 200
+
+    asyncio.run(main(filled(Ingest.ephemeral())))
+
+
+def test_cursor_is_saved_once_for_each_turn() -> None:
+    async def positions() -> set[int]:
+        async with notes.follow("c", notes.stats().last_seq_id, max_batch_records=1) as batches:
+            return {saved(notes) async for _ in batches}
+
+    notes = filled(Ingest.ephemeral())
+    start = time.monotonic()
+    assert len(asyncio.run(positions())) <= 1 + (time.monotonic() - start) / 0.1
+    assert saved(notes) == 200
+
+
+def test_stop_repeats_only_its_batch(ingest: Ingest) -> None:
+    async def consume(stop_at: int, error: type[BaseException] | None) -> None:
+        async with notes.follow("c", max_batch_records=1) as batches:
+            async for [record] in batches:
+                if record.log_offset == stop_at and error:
+                    raise error
+                if record.log_offset == stop_at:
+                    break
+
+    notes = filled(ingest)
+    for stop_at, error in [(4, None), (8, ValueError), (12, KeyboardInterrupt), (16, asyncio.CancelledError)]:
+        with pytest.raises(error) if error else suppress():
+            asyncio.run(consume(stop_at, error))
+        assert saved(notes) == stop_at - 1
+
+
+def test_new_loop_starts_with_the_unfinished_batch(ingest: Ingest) -> None:
+    async def main() -> None:
+        attempts = 0
+        async with notes.follow("c", notes.stats().last_seq_id, max_batch_records=10) as batches:
+            old = aiter(batches)
+            while saved_ids[-1:] != ["200"]:
+                with suppress(ConnectionError):
+                    async for records in batches:
+                        if (attempts := attempts + 1) % 3 == 0:
+                            raise ConnectionError
+                        saved_ids.extend(records.ids)
+            with pytest.raises(errors.InvalidArgumentError, match="one loop at a time"):
+                await anext(old)
+
+    notes = filled(ingest)
+    saved_ids: list[str] = []
+    asyncio.run(main())
+    assert (saved_ids, saved(notes)) == ([str(n) for n in range(1, 201)], 200)
+
+
+def test_cancellation_at_any_await_neither_skips_nor_repeats(ingest: Ingest) -> None:
+    async def consume() -> None:
+        async with notes.follow("c", max_batch_records=1) as batches:
+            async for [record] in batches:
+                started.set()
+                await asyncio.sleep(0)
+                seen.append(record.log_offset)
+
+    async def main() -> None:
+        for steps in range(30):
+            started.clear()
+            task = asyncio.create_task(consume())
+            await started.wait()
+            for _ in range(steps):
+                await asyncio.sleep(0.0001 * (steps % 2))
+            # The later cancellations reach the last save.
+            while task.cancel():
+                await asyncio.sleep(0.0001)
+            assert task.cancelled() and seen == list(range(1, saved(notes) + 1))
+
+    notes = filled(ingest, 2_000)
+    seen: list[int] = []
+    started = asyncio.Event()
+    asyncio.run(main())
+    assert seen
+
+
+def test_batch_is_acknowledged_when_the_next_is_requested(ingest: Ingest) -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c") as batches:
+            await anext(batches)
+            assert saved(notes) == 0
+            while saved(notes) < 2:
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(anext(batches), 0.01)
+            notes.append_columns(["c"])
+            assert ((await anext(batches)).ids, saved(notes)) == (["c"], 2)
+            notes.delete()
+            notes.append_columns(["d"])
+            with pytest.raises(errors.DeletedError, match='"notes" was deleted'):
+                await anext(batches)
+        assert notes.cursors() == []
+
+    asyncio.run(asyncio.wait_for(main(filled(ingest, 2)), TIMEOUT))
+
+
+def test_end_of_the_block_ends_a_task_that_is_waiting(ingest: Ingest) -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c") as batches:
+            await anext(batches)
+            waiting = asyncio.ensure_future(anext(batches, None))
+            await asyncio.sleep(0)
+        assert (await waiting, saved(notes)) == (None, 200)
+
+    asyncio.run(asyncio.wait_for(main(filled(ingest)), TIMEOUT))
+
+
+def test_last_save_does_not_undo_a_rollback(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c", max_batch_records=1) as batches:
+            await until_unsaved(notes, batches)
+            notes.cursor("c").rollback(0)
+        assert saved(notes) == 0 and "was not saved" in caplog.text
+        async with notes.follow("c", notes.stats().last_seq_id) as batches:
+            assert sum([len(records) async for records in batches]) == saved(notes) == 200
+
+    asyncio.run(main(filled(ingest)))
+
+
+def test_ctrl_c_saves_the_cursor(tmp_path: Path) -> None:
+    program = """if True:
+        import asyncio, signal, stratalog
+        async def main(notes):
+            async with notes.follow("c", max_batch_records=1) as batches:
+                async for records in batches:
+                    if records.ids == ["5"]:
+                        signal.raise_signal(signal.SIGINT)
+                        await asyncio.sleep(60)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        with stratalog.Ingest(".") as ingest:
+            asyncio.run(main(ingest.collection("notes")))
+    """
+    with Ingest(tmp_path) as ingest:
+        filled(ingest)
+    result = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, timeout=TIMEOUT)
+    with Ingest(tmp_path) as ingest:
+        assert b"KeyboardInterrupt" in result.stderr and saved(ingest.collection("notes")) == 4
+
+
+def test_iterators_stop_together_in_an_outage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    count = 40  # This is over twice the number of threads for reads.
+
+    async def consume(notes: Collection) -> None:
+        async with notes.follow("c") as batches:
+            async for _ in batches:
+                await barrier.wait()
+                await barrier.wait()
+
+    async def main() -> None:
+        tasks = [asyncio.create_task(consume(filled(ingest, 1, f"tenant-{n}"))) for n in range(count)]
+        await barrier.wait()
+        notes = filled(ingest)
+        async with notes.follow("c", max_batch_records=1) as later:
+            acknowledged = await until_unsaved(notes, later)
+            with frozen(server):
+                await barrier.wait()
+                await asyncio.sleep(0.1)
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
+        assert saved(notes) == acknowledged
+
+    barrier = asyncio.Barrier(count + 1)
+    with service_process(tmp_path) as (address, server), connect(address, deadline=None) as ingest:
+        asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+    assert caplog.text.count("was not saved") == count

@@ -1,0 +1,87 @@
+//! The rule by which a pull consumer saves its cursor.
+
+use std::sync::Arc;
+
+use super::state::SharedHub;
+use super::{Incarnation, MAX_TURN, lock_order};
+use crate::error::{Error, Result};
+use crate::ids::{SeqId, StreamName};
+use crate::log::{Advance, Save};
+use crate::sync::{Instant, OrderedMutex};
+
+/// The cursor from which a pull consumer has started, and how far its owner has acknowledged the records.
+///
+/// No lock is held during a save, so that the last one need not wait for a call that was cancelled. Saves may therefore
+/// overlap or arrive late. That is harmless, because they only move forward, and only under the original generation.
+pub(super) struct PullCursor {
+    hub: SharedHub,
+    stream: StreamName,
+    name: String,
+    generation: u64,
+    /// A deletion of the stream removes the cursor.
+    pub(super) incarnation: Incarnation,
+    progress: OrderedMutex<Progress>,
+}
+
+struct Progress {
+    acknowledged: SeqId,
+    saved: SeqId,
+    turn_start: Instant,
+}
+
+impl PullCursor {
+    pub(super) fn new(
+        hub: SharedHub,
+        stream: StreamName,
+        name: String,
+        generation: u64,
+        incarnation: Incarnation,
+        start: SeqId,
+    ) -> Self {
+        let progress = Progress { acknowledged: start, saved: start, turn_start: Instant::now() };
+        let progress = OrderedMutex::new(lock_order::PROGRESS, progress);
+        PullCursor { hub, stream, name, generation, incarnation, progress }
+    }
+
+    /// Returns a consumer's cursor, or fails if it has none that it can save.
+    pub(super) fn require(cursor: Option<&Arc<Self>>) -> Result<&Arc<Self>> {
+        let cursor = cursor.ok_or_else(|| {
+            Error::Invalid("this consumer has no cursor to save; start it from `Start::cursor`".to_owned())
+        })?;
+        cursor.hub.feed.check_process()?;
+        if cursor.hub.feed.is_read_only() { Err(Error::ReadOnly) } else { Ok(cursor) }
+    }
+
+    /// Acknowledges the records through `position`, and returns whether a save is due. `is_drained` means that the
+    /// consumer has found nothing more to read. Non-blocking.
+    pub(super) fn acknowledge(&self, position: SeqId, is_drained: bool) -> bool {
+        let newest = self.hub.feed.newest(self.stream.id());
+        let is_caught_up = is_drained || newest.is_none_or(|(newest, _)| newest <= position);
+        let mut progress = self.progress.lock();
+        progress.acknowledged = position;
+        position > progress.saved && (is_caught_up || progress.turn_start.elapsed() >= MAX_TURN)
+    }
+
+    /// Returns the acknowledged position, unless it has been saved. Non-blocking.
+    pub(super) fn unsaved(&self) -> Option<SeqId> {
+        let progress = self.progress.lock();
+        (progress.acknowledged > progress.saved).then_some(progress.acknowledged)
+    }
+
+    /// Stores the acknowledged position, unless it has been saved, and starts a new turn.
+    pub(super) fn save(&self) -> Result<()> {
+        self.hub.feed.check_process()?;
+        let Some(seq_id) = self.unsaved() else { return Ok(()) };
+        let feed = self.hub.feed.as_ref();
+        let advance = Advance { cursor: self.name.clone(), seq_id, generation: self.generation };
+        match feed.save(Save { stream: self.stream.id(), advance: Some(advance), purge: false }) {
+            // Another save has advanced the cursor further.
+            Ok(_) | Err(Error::CursorDirection { .. }) => {}
+            Err(error) => return Err(self.incarnation.explain(feed, error).named(&self.stream)),
+        }
+        let mut progress = self.progress.lock();
+        progress.saved = progress.saved.max(seq_id);
+        progress.turn_start = Instant::now();
+        Ok(())
+    }
+}
