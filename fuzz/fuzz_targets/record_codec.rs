@@ -15,9 +15,9 @@ fuzz_target!(|data: &[u8]| {
     record.encode_into(&mut encoded).unwrap();
     assert_eq!(encoded, data, "the record encoding is not canonical");
     assert_eq!(record.encoded_bytes(), Ok(data.len()));
-    if let Some(metadata) = view.metadata_view() {
+    if let Some(metadata) = view.metadata() {
         for (key, value) in metadata.iter() {
-            let actual = metadata.find(key).unwrap();
+            let actual = metadata.get(key).unwrap();
             assert_eq!(actual.to_value(), value.to_value(), "duplicate metadata key");
         }
     }

@@ -14,7 +14,8 @@ pub(crate) fn encode_read(request: &PageRequest) -> v1::PageRequest {
         collection: request.id.to_string(),
         after_seq_id: request.after.0,
         max_records: u32::try_from(request.limits.records).unwrap_or(u32::MAX),
-        max_bytes: request.limits.bytes,
+        // On the wire, a limit of 0 selects the service's default.
+        max_bytes: request.limits.bytes.max(1),
         cursor: request.cursor.clone(),
     }
 }

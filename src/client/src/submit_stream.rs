@@ -60,11 +60,62 @@ pub(crate) struct InFlightBatch {
     cancellation: Cancellation,
     /// When the batch got its temporary producer. The monotonic clock would stop while the machine is suspended.
     borrowed_at: SystemTime,
-    may_have_arrived: bool,
-    /// Whether the batch may have been sent on an earlier connection.
-    is_retry: bool,
-    /// Whether the service has reported that the attempt on the current connection wrote nothing.
-    is_unwritten: bool,
+    attempts: Attempts,
+}
+
+/// What the finished attempts to send a batch may have done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Attempts {
+    /// No earlier connection has written the batch. The current one may.
+    Unwritten,
+    /// The service has also reported that the attempt on the current connection wrote nothing.
+    Declined,
+    /// An earlier connection may have written the batch.
+    MaybeWritten,
+}
+
+impl Attempts {
+    /// Records that the batch is queued on a new connection.
+    fn start(&mut self) {
+        if *self == Attempts::Declined {
+            *self = Attempts::Unwritten;
+        }
+    }
+
+    /// Records the service's report that the current attempt wrote nothing.
+    fn decline(&mut self) {
+        if *self == Attempts::Unwritten {
+            *self = Attempts::Declined;
+        }
+    }
+
+    /// Records that the connection has ended after it may have sent the batch.
+    fn disconnect(&mut self) {
+        if *self == Attempts::Unwritten {
+            *self = Attempts::MaybeWritten;
+        }
+    }
+}
+
+/// Decides whether a connection sends anything. The transport starts to send as soon as it connects, which races with the
+/// deadlines, so whichever side comes first opens or closes the gate for good.
+#[derive(Default)]
+struct SendGate(OnceLock<bool>);
+
+impl SendGate {
+    fn opened() -> Self {
+        SendGate(true.into())
+    }
+
+    /// Returns whether the transport may send.
+    fn try_open(&self) -> bool {
+        *self.0.get_or_init(|| true)
+    }
+
+    /// Returns whether the connection has sent nothing, and never will.
+    fn try_close(&self) -> bool {
+        !*self.0.get_or_init(|| false)
+    }
 }
 
 /// A producer that the client has generated.
@@ -112,10 +163,12 @@ impl InFlightBatch {
             deadline,
             cancellation: Cancellation::current(),
             borrowed_at: SystemTime::now(),
-            may_have_arrived: false,
-            is_retry: false,
-            is_unwritten: false,
+            attempts: Attempts::Unwritten,
         }
+    }
+
+    fn may_be_written(&self) -> bool {
+        self.attempts == Attempts::MaybeWritten
     }
 
     fn is_awaited(&self) -> bool {
@@ -199,13 +252,13 @@ impl SubmitStream {
     /// would otherwise outlast.
     fn unqueue(&mut self) {
         self.queued = 0;
-        let undelivered = self.in_flight.iter_mut().filter(|batch| !batch.may_have_arrived);
+        let undelivered = self.in_flight.iter_mut().filter(|batch| !batch.may_be_written());
         self.idle.extend(undelivered.filter_map(|batch| batch.temporary.take()));
     }
 
     /// Waits for a batch to send. Returns `false` if none is left and the sender has been dropped.
     async fn wait_for_batch(&mut self) -> bool {
-        self.expire(&OnceLock::from(false));
+        self.expire(&SendGate::default());
         if self.in_flight.is_empty()
             && let Some(batch) = self.rx.recv().await
         {
@@ -252,7 +305,7 @@ impl SubmitStream {
                 let sequence = producer.next_sequence;
                 batch.request.producer = Some(v1::Producer { id, sequence, input_position: 0 });
             }
-            (batch.is_retry, batch.is_unwritten) = (batch.may_have_arrived, false);
+            batch.attempts.start();
             let _ = outgoing.send(Outgoing { request: batch.request.clone(), deadline: batch.deadline });
             self.queued += 1;
         }
@@ -279,7 +332,7 @@ impl SubmitStream {
             }
             Err(
                 Error::IdConflict { .. } | Error::Log(LogError::Conflict { .. } | LogError::QueueFull { .. }),
-            ) if !batch.is_retry => self.idle.push(producer),
+            ) if !batch.may_be_written() => self.idle.push(producer),
             Err(_) => {}
         }
     }
@@ -288,12 +341,9 @@ impl SubmitStream {
     async fn run_stream(&mut self) -> bool {
         let (outgoing, requests) = mpsc::unbounded_channel();
         self.epoch = self.rpc.writer().epoch();
-        // The transport starts sending as soon as it connects, before the service responds. This races with
-        // the deadlines: the transport sets the gate to `true` before its first send, and a timeout sets it
-        // to `false`, which guarantees that nothing is sent.
-        let send_gate = Arc::new(OnceLock::new());
+        let send_gate = Arc::new(SendGate::default());
         let gate = Arc::clone(&send_gate);
-        let requests = UnboundedReceiverStream::new(requests).take_while(move |_| *gate.get_or_init(|| true));
+        let requests = UnboundedReceiverStream::new(requests).take_while(move |_| gate.try_open());
         let mut client = self.rpc.client();
         let rpc = Arc::clone(&self.rpc);
         let mut request = rpc.streaming_request(requests.map(Outgoing::into_request));
@@ -337,12 +387,9 @@ impl SubmitStream {
             }
         };
         // The service may have accepted the stream before any batch was sent.
-        let was_sent = *send_gate.get_or_init(|| false);
+        let was_sent = !send_gate.try_close();
         if was_sent && self.queued > 0 {
-            self.in_flight
-                .iter_mut()
-                .take(self.queued)
-                .for_each(|batch| batch.may_have_arrived |= !batch.is_unwritten);
+            self.in_flight.iter_mut().take(self.queued).for_each(|batch| batch.attempts.disconnect());
             self.rpc.writer().end(self.epoch);
         }
         made_progress
@@ -357,7 +404,7 @@ impl SubmitStream {
         let mut made_progress = false;
         let mut is_closed = false;
         // A queued batch is sent even after its deadline, with a timeout of 0.
-        let send_gate = OnceLock::from(true);
+        let send_gate = SendGate::opened();
         loop {
             if is_closed && self.in_flight.is_empty() {
                 return StreamEnd::Closed { made_progress };
@@ -421,8 +468,8 @@ impl SubmitStream {
                 || is_reported && matches!(error, Error::Unreachable { .. } | Error::OutcomeUnknown { .. }))
         {
             self.last_error = error.to_string();
-            if let Some(batch) = self.in_flight.front_mut() {
-                batch.is_unwritten = matches!(error, Error::Unreachable { .. });
+            if let (Some(batch), Error::Unreachable { .. }) = (self.in_flight.front_mut(), error) {
+                batch.attempts.decline();
             }
             return false;
         }
@@ -445,13 +492,13 @@ impl SubmitStream {
             Err(Error::Log(LogError::SequenceGap { .. })) if batch.temporary.is_some() => {
                 let address = self.rpc.address.clone();
                 let reason = "the log has forgotten this client".to_owned();
-                Err(match batch.is_retry {
+                Err(match batch.may_be_written() {
                     true => Error::OutcomeUnknown { address, reason },
                     false => Error::Unreachable { address, reason },
                 })
             }
             // A temporary failure says nothing about the earlier attempt.
-            Err(error) if batch.is_retry && error.kind() == ErrorKind::Retry => {
+            Err(error) if batch.may_be_written() && error.kind() == ErrorKind::Retry => {
                 Err(self.outcome_unknown(&error.to_string()))
             }
             result => result,
@@ -468,11 +515,11 @@ impl SubmitStream {
 
     /// Fails the oldest batch. Returns `false` if nothing is in flight.
     fn reject_oldest(&mut self, status: &Status) -> bool {
-        let Some(batch) = self.pop_oldest() else { return false };
-        let Some(waiter) = batch.waiter else { return true };
+        let Some(mut batch) = self.pop_oldest() else { return false };
+        let Some(waiter) = batch.waiter.take() else { return true };
         // A proxy may have rejected the batch after forwarding it.
         self.rpc.writer().end(self.epoch);
-        let error = if batch.is_retry {
+        let error = if batch.may_be_written() {
             self.outcome_unknown(&rpc::describe(status))
         } else {
             status::from_status(status).unwrap_or_else(|| self.rpc.rejection(status))
@@ -487,15 +534,15 @@ impl SubmitStream {
         loop {
             tokio::select! {
                 () = time::sleep_until(end) => return,
-                () = sleep_until(self.next_deadline) => self.expire(&OnceLock::from(false)),
+                () = sleep_until(self.next_deadline) => self.expire(&SendGate::default()),
             };
         }
     }
 
     /// Fails the batches that were cancelled or have timed out. Returns whether any batch failed.
     ///
-    /// `send_gate` is closed, if still unset, before a queued batch is reported as unsent.
-    fn expire(&mut self, send_gate: &OnceLock<bool>) -> bool {
+    /// `send_gate` is closed, unless it has been opened, before a queued batch is reported as unsent.
+    fn expire(&mut self, send_gate: &SendGate) -> bool {
         while let Ok(batch) = self.rx.try_recv() {
             self.add(batch);
         }
@@ -509,11 +556,11 @@ impl SubmitStream {
             let Some(waiter) = batch.waiter.take() else { continue };
             let address = self.rpc.address.clone();
             let reason = self.last_error.clone();
-            let was_sent = index < self.queued && *send_gate.get_or_init(|| false);
+            let was_sent = index < self.queued && !send_gate.try_close();
             if was_sent {
                 self.rpc.writer().end(self.epoch);
             }
-            let error = if was_sent || batch.may_have_arrived {
+            let error = if was_sent || batch.may_be_written() {
                 Error::OutcomeUnknown { address, reason }
             } else if is_cancelled {
                 LogError::Cancelled.into()
@@ -590,7 +637,7 @@ mod tests {
 
         /// Expires overdue batches and returns the number still pending.
         fn pending_after_expiry(&mut self) -> usize {
-            self.stream.expire(&OnceLock::from(false));
+            self.stream.expire(&SendGate::default());
             self.stream.in_flight.iter().filter(|batch| batch.waiter.is_some()).count()
         }
     }
@@ -649,7 +696,7 @@ mod tests {
         let now = Instant::now();
         let _receivers = [now, now + HOUR].map(|deadline| fixture.submit(deadline));
         let (tx, mut rx) = mpsc::unbounded_channel();
-        assert!(fixture.stream.expire(&OnceLock::from(true)));
+        assert!(fixture.stream.expire(&SendGate::opened()));
         fixture.stream.send_ready(&tx);
         assert_eq!((rx.try_recv().unwrap().deadline, rx.try_recv().is_err()), (now + HOUR, true));
     }

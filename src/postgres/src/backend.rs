@@ -196,6 +196,10 @@ impl PostgresBackend {
         Ok((status, response.rows.first().map_or(Ok(0), |row| get_u64(row, "located"))?))
     }
 
+    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
+        self.store.run(|store| async move { store.collection(id).await })
+    }
+
     /// Refreshes the cache after a write. Errors are ignored because the write itself has succeeded.
     fn refresh(&self, id: StreamId) {
         let _ = self.collection(id);
@@ -260,10 +264,6 @@ impl Backend for PostgresBackend {
         cursors::save_many(&self.store, saves, may_wait)
     }
 
-    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
-        self.store.run(|store| async move { store.collection(id).await })
-    }
-
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         let Some(first) = after.map_or(Some(0), |id| uuid(id).as_u128().checked_add(1)) else {
             return Ok(Vec::new());
@@ -304,10 +304,6 @@ impl Backend for PostgresBackend {
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
         cursors::list(&self.store, id)
-    }
-
-    fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
-        cursors::state(&self.store, id, name)
     }
 
     fn update_cursor(

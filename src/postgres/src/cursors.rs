@@ -10,7 +10,7 @@ use stratalog::{Cursor, Error as LogError, LogOffset, PurgePoint, Resource, SeqI
 use tokio::time;
 use tokio_postgres::Row;
 
-use crate::query::{Outcome, Query, get, get_id, get_name, get_u64, params, to_bigint, uuid};
+use crate::query::{Outcome, Query, get_id, get_name, get_u64, params, to_bigint, uuid};
 use crate::store::Store;
 
 const MAX_NAME_BYTES: u64 = 255;
@@ -19,10 +19,6 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const LIST: &str = "
     select collection, name, log_offset, seq_at(collection, log_offset) as seq_id
     from cursors where collection = $1 order by name";
-const STATE: &str = "
-    select collection, cursors.name, log_offset, seq_at(id, log_offset) as seq_id,
-        coalesce(generation, cursor_generation) as generation
-    from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
 const ADVANCE: &str = "select * from report($1, advance_cursor($1, $2, $3, $4, $5, $6))";
 const ROLLBACK: &str = "select * from report($1, rollback_cursor($1, $2, $3, $4, $5, $6))";
 const DELETE: &str = "select * from report($1, delete_cursor($1, $2, $3, $4, $5))";
@@ -32,13 +28,6 @@ const SAVE: &str = "
 /// Returns the cursors of a collection once they have been replicated.
 pub(crate) fn list(store: &Arc<Store>, id: StreamId) -> Result<Vec<Cursor>> {
     store.read_durable(Query::read(LIST, params![uuid(id)]))?.rows.iter().map(decode_cursor).collect()
-}
-
-pub(crate) fn state(store: &Arc<Store>, id: StreamId, name: &str) -> Result<CursorState> {
-    let response = store.read_durable(Query::read(STATE, params![uuid(id), name.as_bytes().to_vec()]))?;
-    let Some(row) = response.rows.first() else { return Ok(CursorState { cursor: None, generation: 0 }) };
-    let cursor = get::<Option<i64>>(row, "log_offset")?.map(|_| decode_cursor(row)).transpose()?;
-    Ok(CursorState { cursor, generation: get_u64(row, "generation")? })
 }
 
 pub(crate) fn update(

@@ -22,7 +22,6 @@ pub struct PostgresOptions {
     pub(crate) deadline: Duration,
     pub(crate) max_callback_threads: Option<usize>,
     pub(crate) connections: usize,
-    pub(crate) idle_timeout: Duration,
     pub(crate) schema: String,
     pub(crate) allow_single_node: bool,
     pub(crate) max_batch_records: usize,
@@ -37,7 +36,6 @@ impl Default for PostgresOptions {
             deadline: Duration::from_secs(30),
             max_callback_threads: None,
             connections: 32,
-            idle_timeout: Duration::from_secs(30),
             schema: "stratalog".to_owned(),
             allow_single_node: false,
             max_batch_records: MAX_BATCH_RECORDS,
@@ -79,17 +77,10 @@ impl PostgresOptions {
     /// Sets the maximum number of connections, from 2 to 10,000. Defaults to 32.
     ///
     /// The connection of a timed-out request counts toward the limit until its server process finishes. One
-    /// connection is reserved for monitoring such processes.
+    /// connection is reserved for monitoring such processes. A connection is closed once it has been unused for 30 seconds.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections;
-        self
-    }
-
-    /// Sets the time after which an unused connection is closed. Defaults to 30 seconds.
-    #[must_use]
-    pub fn idle_timeout(mut self, timeout: Duration) -> Self {
-        self.idle_timeout = timeout;
         self
     }
 

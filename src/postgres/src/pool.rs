@@ -29,6 +29,8 @@ const DISCOVERY_GRACE: Duration = Duration::from_millis(200);
 const NEW_CLUSTER_GRACE: Duration = Duration::from_secs(10);
 /// The interval at which the other hosts are tried while one is slow to respond.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an unused connection stays open.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Bounds the search for abandoned requests that have ended, even if requests have no deadline.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(60);
@@ -43,7 +45,6 @@ pub(crate) struct Pool {
     pub(crate) config: Arc<ConnectConfig>,
     /// The number of connections available to requests.
     pub(crate) capacity: usize,
-    idle_timeout: Duration,
     request_timeout: Duration,
     semaphore: Arc<Semaphore>,
     state: Mutex<State>,
@@ -105,7 +106,6 @@ impl Pool {
         Arc::new(Pool {
             config: Arc::new(ConnectConfig::new(address, options)),
             capacity,
-            idle_timeout: options.idle_timeout,
             request_timeout: options.deadline,
             semaphore: Arc::new(Semaphore::new(capacity)),
             state: Mutex::default(),
@@ -188,7 +188,7 @@ impl Pool {
     async fn maintain(self: Arc<Self>) {
         while !self.semaphore.is_closed() {
             time::sleep(MAINTENANCE_INTERVAL).await;
-            self.state.lock().idle.retain(|(_, released)| released.elapsed() < self.idle_timeout);
+            self.state.lock().idle.retain(|(_, released)| released.elapsed() < IDLE_TIMEOUT);
             // After a failure the permits stay reserved, and the next round tries again.
             let deadline = Instant::now() + self.request_timeout.min(MAX_RECOVERY_TIME);
             let _ = time::timeout_at(deadline, self.recover_permits(deadline)).await;

@@ -91,7 +91,7 @@ fn write_operation(record: &RecordView, out: &mut Writer<'_>) {
             out.nonzero(3, encoding as u64);
         });
     }
-    let metadata = record.metadata_view();
+    let metadata = record.metadata();
     let reserved = [(DOCUMENT_KEY, record.document()), (URI_KEY, record.uri())];
     let reserved = || reserved.into_iter().filter_map(|(key, text)| Some((key, text?)));
     if metadata.is_some() || reserved().next().is_some() {

@@ -104,7 +104,7 @@ impl ChromaCodec {
         view: &ingest::RecordView,
     ) -> PyResult<Option<Bound<'py, PyDict>>> {
         let text_fields = [(intern!(py, DOCUMENT), view.document()), (intern!(py, URI), view.uri())];
-        let metadata = view.metadata();
+        let metadata = view.metadata().map(|metadata| metadata.to_metadata());
         if metadata.is_none() && text_fields.iter().all(|(_, text)| text.is_none()) {
             return Ok(None);
         }

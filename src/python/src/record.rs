@@ -183,7 +183,7 @@ impl LogRecord {
     /// The metadata, as a new dict.
     #[getter]
     fn metadata<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
-        self.0.record.metadata().map(|entries| metadata::to_dict(py, &entries)).transpose()
+        self.0.record.metadata().map(|entries| metadata::to_dict(py, &entries.to_metadata())).transpose()
     }
 
     fn __repr__(&self) -> String {

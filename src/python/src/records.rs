@@ -134,7 +134,13 @@ impl Records {
     fn metadatas<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let list = PyList::empty(py);
         for entry in &self.0 {
-            list.append(entry.record.metadata().map(|entries| metadata::to_dict(py, &entries)).transpose()?)?;
+            list.append(
+                entry
+                    .record
+                    .metadata()
+                    .map(|entries| metadata::to_dict(py, &entries.to_metadata()))
+                    .transpose()?,
+            )?;
         }
         Ok(list)
     }

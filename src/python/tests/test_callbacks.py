@@ -68,17 +68,17 @@ def test_deferred_result_stops_subscription_without_advancing_cursor(ingest: Ing
             callback, "index", advance_cursor=True, inline=inline
         ) as subscription:
             ingest.collection("notes").append([{"id": "a"}])
-            wait_until(lambda: subscription.status["state"] == "stopped")
+            wait_until(lambda: subscription.status.state == "stopped")
             status = subscription.status
-        assert status["delivered"] == 0
-        assert "before it returns" in status["last_error"]
+        assert status.delivered == 0
+        assert "before it returns" in status.last_error
         assert ingest.collection("notes").cursor("index").backlog() == count
 
 
 def test_other_return_values_are_ignored(ingest: Ingest) -> None:
     with ingest.collection("notes").subscribe(lambda records: records.ids, inline=True) as subscription:
         ingest.collection("notes").append([{"id": "a"}])
-        assert subscription.status["delivered"] == 1
+        assert subscription.status.delivered == 1
 
 
 def test_callback_can_recurse_as_deeply_as_on_a_python_thread(ingest: Ingest) -> None:

@@ -177,8 +177,8 @@ def test_sys_exit_stops_subscription_and_diverts_nothing(ingest: Ingest) -> None
     subscription = notes.subscribe(
         lambda _: sys.exit(3), "c", dead_letter=lambda _, error: diverted.write(error)
     )
-    wait_until(lambda: subscription.status["state"] == "stopped")
-    assert (subscription.status["failures"], notes.cursor("c").backlog(), diverted.getvalue()) == (1, 1, "")
+    wait_until(lambda: subscription.status.state == "stopped")
+    assert (subscription.status.failures, notes.cursor("c").backlog(), diverted.getvalue()) == (1, 1, "")
 
 
 def follow(notes: Collection, *arguments: Any, **options: Any) -> list[str]:

@@ -92,7 +92,7 @@ def test_start_and_end_can_be_seq_ids_or_a_cursor(ingest: Ingest) -> None:
     assert [record.id for record in notes.read(a, c)] == ["b", "c"]
     notes.cursor("indexer").advance(a)
     subscription = notes.subscribe(lambda batch: seen.extend(batch.ids), "indexer", c)
-    wait_until(lambda: subscription.status["state"] == "ended")
+    wait_until(lambda: subscription.status.state == "ended")
     assert seen == ["b", "c"]
     assert [record.id for record in notes.read("indexer")] == ["d"]
 
@@ -121,9 +121,9 @@ def test_exception_in_callback_is_logged_and_retried(
 
     ingest.collection("notes").append(ids("a", "b"))
     subscription = ingest.collection("notes").subscribe(fail_twice, initial_backoff=0.001)
-    wait_until(lambda: subscription.status["delivered"] == 2)
+    wait_until(lambda: subscription.status.delivered == 2)
     assert calls == [["a", "b"]] * 3
-    assert subscription.status["failures"] == 2
+    assert subscription.status.failures == 2
     exceptions = [
         entry.exc_info[1] for entry in caplog.records if entry.name == "stratalog" and entry.exc_info
     ]
@@ -142,7 +142,7 @@ def test_subscription_outlasts_an_outage(ingest: Ingest) -> None:
 
     with notes.subscribe(index, "indexer", initial_backoff=0.001, max_backoff=0.001) as subscription:
         _, last = notes.append(ids("a", "b"))
-        wait_until(lambda: subscription.status["failures"] > 20)
+        wait_until(lambda: subscription.status.failures > 20)
         for timeout in (None, 0, 0.15):
             with pytest.raises(errors.SubscriptionFailingError, match="index unavailable"):
                 subscription.wait_for(last, timeout)
@@ -156,7 +156,7 @@ def test_stop_is_logged(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> Non
     ingest.collection("notes").append(ids("a"))
     ingest.sync()
     subscription = ingest.collection("notes").subscribe(lambda _: 1 / 0, id="indexer", max_attempts=2)
-    wait_until(lambda: subscription.status["state"] == "stopped")
+    wait_until(lambda: subscription.status.state == "stopped")
     assert 'indexer to collection "notes" has stopped: ZeroDivisionError' in caplog.text
 
 
@@ -166,8 +166,8 @@ def test_permanent_error_stops_subscription(ingest: Ingest) -> None:
 
     ingest.collection("notes").append(ids("a"))
     subscription = ingest.collection("notes").subscribe(fail_permanently)
-    wait_until(lambda: subscription.status["state"] == "stopped")
-    assert "unsupported record" in subscription.status["last_error"]
+    wait_until(lambda: subscription.status.state == "stopped")
+    assert "unsupported record" in subscription.status.last_error
 
 
 def test_callback_can_submit(ingest: Ingest) -> None:

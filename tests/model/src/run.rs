@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
-use stratalog::{CompactOptions, Durability, Error, Maintenance, Options, ReadMode, Retention, check};
+use stratalog::{CompactOptions, Durability, Error, Maintenance, Options, ReadMode, check};
 
 use crate::concurrent::{self, ConcurrentHistory};
 use crate::handle::Handle;
@@ -267,8 +267,9 @@ impl Run<'_> {
             }
             Err(ObserveError::Log(_)) if self.may_fail(injected) => {
                 // Closing would apply the policies to a state that the model has not seen.
-                let _ = handle.log().set_retention_up_to_cursors(Retention::new());
-                let _ = handle.log().set_retention_past_cursors(Retention::new());
+                if self.storage.crashed().is_none() {
+                    self.storage.crash_at_call(self.storage.calls() + 1);
+                }
                 Ok(None)
             }
             Err(error) => Err(error.into_violation("P1", "a readable log after recovery")),

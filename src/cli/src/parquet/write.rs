@@ -87,7 +87,9 @@ impl<'a> RowWriter<'a> {
         group.strings(|(_, view)| Ok(view.document().map(Into::into)))?;
         group.strings(|(_, view)| Ok(view.uri().map(Into::into)))?;
         group.strings(|(_, view)| {
-            let Some(metadata) = view.metadata() else { return Ok(None) };
+            let Some(metadata) = view.metadata().map(|metadata| metadata.to_metadata()) else {
+                return Ok(None);
+            };
             let mut json = Vec::new();
             write_metadata(&mut json, &metadata)?;
             Ok(Some(json.into()))

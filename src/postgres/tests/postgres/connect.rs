@@ -203,7 +203,8 @@ fn hung_host_does_not_hide_the_primary() {
 #[ignore = "needs PostgreSQL"]
 fn idle_connections_are_closed() {
     let (url, processes) = traced_address();
-    let ingest = options(&schema()).idle_timeout(Duration::from_millis(100)).connect(&url).unwrap();
+    let ingest = options(&schema()).connect(&url).unwrap();
+    std::thread::sleep(Duration::from_secs(30));
     wait_until("the connections are closed", || processes().is_empty());
     ingest.submit_embedding(collection(1), &record("a")).unwrap();
 }

@@ -14,7 +14,7 @@ from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, Start, repair, restore, verify
 from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
-from .ingest import Collection, CollectionProgress, Ingest, Subscription, Subscriptions
+from .ingest import Collection, CollectionProgress, Ingest, Subscription, Subscriptions, SubscriptionStatus
 from .log import Log, Stream
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
 
@@ -43,6 +43,7 @@ __all__ = [
     "StreamInfo",
     "StreamStats",
     "Subscription",
+    "SubscriptionStatus",
     "Subscriptions",
     "__version__",
     "connect",

@@ -83,13 +83,34 @@ class _Subscriber:
             self.unsubscribe(timeout_after(error))
 
 
+@dataclass(frozen=True, slots=True)
+class SubscriptionStatus:
+    """The state and progress of a subscription."""
+
+    state: str
+    """``"backfilling"``, ``"tailing"``, ``"retrying"``, ``"ended"``, ``"stopped"``, ``"closed"`` or ``"unsubscribed"``.
+
+    The log forgets a subscription that is unsubscribed, so the other fields then have their defaults."""
+    seq_id: int | None = None
+    """The SeqId through which the collection has been consumed."""
+    lag_records: int = 0
+    """The number of committed records in the range that remain to be consumed."""
+    delivered: int = 0
+    """The number of records that have been consumed."""
+    failures: int = 0
+    """The number of failed callbacks, reads, saves and purges."""
+    last_error: str | None = None
+    """The message of the most recent failure."""
+
+
 class Subscription(_Subscriber):
     """A handle returned by ``Collection.subscribe``. As a context manager, it unsubscribes on exit."""
 
     @property
-    def status(self) -> dict[str, Any]:
-        """A dict of ``state``, ``seq_id``, ``lag_records``, ``delivered``, ``failures``, ``last_error``."""
-        return _native.subscription(self._store, self.id) or {"state": "unsubscribed"}
+    def status(self) -> SubscriptionStatus:
+        """The subscription's state and progress."""
+        fields = _native.subscription(self._store, self.id)
+        return SubscriptionStatus(**fields) if fields else SubscriptionStatus("unsubscribed")
 
     def wait_for(self, seq_id: int, timeout: float | None = None) -> None:
         """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
@@ -106,7 +127,7 @@ class Subscription(_Subscriber):
         _wait(partial(self._store.wait_for, self.id, seq_id), timeout)
 
     def __repr__(self) -> str:
-        return f"<Subscription {self.id}, {self.status['state']}>"
+        return f"<Subscription {self.id}, {self.status.state}>"
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,7 +348,7 @@ class Collection(BaseStream):
         If ``consume`` raises, the batch is retried with backoff for as long as it takes, or until
         ``max_attempts``. The ``stratalog`` logger receives one exception in 30 seconds, and the stop.
         ``PermanentError`` stops the subscription instead. So does returning an awaitable, future or
-        generator: the cursor does not advance, and ``status["last_error"]`` gives the reason. ``sys.exit``
+        generator: the cursor does not advance, and ``status.last_error`` gives the reason. ``sys.exit``
         and deleting the collection also stop it.
 
         Args:

@@ -45,7 +45,8 @@ pub(super) async fn read_many(
     request: ReadManyRequest,
 ) -> RpcResult<Page> {
     let parse = |request: v1::PageRequest| {
-        let limits = PageLimits { records: request.max_records as usize, bytes: request.max_bytes };
+        let limits =
+            PageLimits { records: request.max_records as usize, bytes: page_bytes(request.max_bytes) };
         let id = parse_collection(&request.collection)?;
         Ok(PageRequest { id, after: SeqId(request.after_seq_id), limits, cursor: request.cursor })
     };
@@ -64,12 +65,15 @@ pub(super) async fn read_many(
     .await
 }
 
+fn page_bytes(max_bytes: u64) -> u64 {
+    if max_bytes == 0 { DEFAULT_PAGE_BYTES } else { max_bytes }
+}
+
 fn requested_size(state: &State, max_records: u32, max_bytes: u64) -> PageSize {
     let records = if max_records == 0 { DEFAULT_PAGE_RECORDS } else { max_records };
-    let bytes = if max_bytes == 0 { DEFAULT_PAGE_BYTES } else { max_bytes };
     // Half of the message is reserved for encoding overhead.
     let limit = state.config.limits.max_message_bytes / 2;
-    let bytes = bytes.min(limit);
+    let bytes = page_bytes(max_bytes).min(limit);
     let records = u64::from(records).min(limit / RECORD_OVERHEAD_BYTES) as usize;
     PageSize { records, bytes }
 }

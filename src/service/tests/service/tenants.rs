@@ -148,3 +148,15 @@ async fn each_save_needs_its_own_rights() {
     assert_eq!(service.ingest.collection(id).cursors().unwrap().len(), 2);
     service.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_without_a_limit_on_bytes_gets_the_default() {
+    let mut service = TestServer::start().await;
+    let collection = new_id();
+    service.push(&collection, 5).await.unwrap();
+    let requests = vec![v1::PageRequest { collection, max_records: 4, ..Default::default() }];
+    let request = v1::ReadManyRequest { requests, ..Default::default() };
+    let response = service.ingest_client().await.read_many(request).await.unwrap();
+    assert_eq!(response.into_inner().records.len(), 4);
+    service.shutdown().await;
+}

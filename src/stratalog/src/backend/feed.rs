@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use super::combiner::Combiner;
 use super::{
-    Backend, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Save, SaveReport, Saved, StatusCache,
-    answer_all,
+    Backend, CursorState, CursorUpdate, Lookups as _, Page, PageLimits, PageRequest, Save, SaveReport, Saved,
+    StatusCache, answer_all,
 };
 use crate::hub::{BatchLimits, Feed, FeedReader};
 use crate::log::CommitObserver;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 pub use cache::StatusCache;
 pub(crate) use feed::CachedFeed;
-pub(crate) use lists::answer_all;
+pub(crate) use lists::{Lookups, answer_all};
 pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
 pub(crate) use local::LocalBackend;
 
@@ -32,7 +32,7 @@ pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 pub use crate::log::metadata::cursors::log_wide_cursor_error;
 use crate::log::stats::CompactReport;
 pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, SaveReport, Saved};
-use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingAppend, Result};
+use crate::outcome::{CollectionInfo, Error, IngestStatus, PendingAppend, Result};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
     Record, Retention, SeqId, StreamId, StreamName,
@@ -184,9 +184,6 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
-    /// Fetches the status of a collection and refreshes its entry in the [`StatusCache`].
-    fn collection(&self, id: StreamId) -> Result<CollectionStatus>;
-
     /// Reads from up to [`MAX_LIST_LEN`] collections, and refreshes their entries in the [`StatusCache`].
     ///
     /// This answers the first request, and in order as many more as fit within `total`, which is not zero. Only the first
@@ -241,9 +238,6 @@ pub trait Backend: Send + Sync {
 
     /// Returns the cursors of a collection.
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>>;
-
-    /// Returns a cursor and its generation, as of one moment.
-    fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState>;
 
     /// Durably applies `update` if the cursor has `generation`. The check and the update are atomic.
     fn update_cursor(

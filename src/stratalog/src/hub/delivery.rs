@@ -164,12 +164,12 @@ fn deliver_batches(
             return Outcome::Terminated(Termination::Closed);
         }
         if has_delivered {
-            subscription.set_save_deferred(true);
+            subscription.defer_save();
             state.scheduler().notify_position_waiters();
         }
         let result = invoke_callback(feed, subscription, task, records);
         if has_delivered {
-            subscription.set_save_deferred(false);
+            subscription.resume_save();
         }
         let (count, last) = match result {
             Ok(consumed) => consumed,

@@ -21,6 +21,7 @@ mod pull_cursor;
 mod purges;
 mod reader;
 mod reports;
+mod save_state;
 mod scheduler;
 mod shared;
 mod state;

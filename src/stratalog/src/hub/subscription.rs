@@ -8,6 +8,7 @@ use super::options::{BatchLimits, DeadLetterHook, Delivery, SubscribeOptions};
 use super::purges::Purges;
 use super::reader::BatchReader;
 use super::reports::{Incident, Reporter};
+use super::save_state::SaveState;
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
 use super::{Feed, Incarnation, Interrupt, lock_order};
@@ -187,8 +188,6 @@ pub(super) struct Subscription {
     pub(super) termination: OnceLock<Termination>,
     /// The SeqId through which the stream has been consumed.
     position: AtomicU64,
-    /// The first consumed SeqId that the subscription has yet to store in its cursor, or `u64::MAX`.
-    first_unstored: AtomicU64,
     /// The generation that the cursor had when the subscription started.
     generation: AtomicU64,
     /// The highest SeqId that a thread has waited for. Records up to it are delivered without lingering.
@@ -249,10 +248,7 @@ impl Linger {
 struct Progress {
     /// The log offset of the position. May be unknown until the first record is consumed.
     log_offset: Option<LogOffset>,
-    /// The last consumed record, if the subscription has yet to store it in its cursor.
-    unsaved: Option<SeqId>,
-    /// Whether that save is waiting for the callback of a later batch, and no waiter has taken it over.
-    is_save_deferred: bool,
+    save: SaveState,
     delivered: u64,
     failures: u64,
     consecutive_failures: u32,
@@ -322,7 +318,6 @@ impl Subscription {
             interrupt,
             termination: OnceLock::new(),
             position: AtomicU64::new(start.0),
-            first_unstored: AtomicU64::new(u64::MAX),
             generation: AtomicU64::new(0),
             awaited: AtomicU64::new(0),
             progress: OrderedMutex::new(lock_order::PROGRESS, Progress::default()),
@@ -345,7 +340,7 @@ impl Subscription {
 
     /// Returns the position to store in the cursor, if that lags behind what has been consumed.
     fn unsaved(&self) -> Option<SeqId> {
-        self.progress.lock().unsaved
+        self.progress.lock().save.target()
     }
 
     /// Returns the save that stores that position.
@@ -358,26 +353,28 @@ impl Subscription {
         Some(Save { stream: self.stream, advance: Some(advance), purge: self.options.purge })
     }
 
-    pub(super) fn set_save_deferred(&self, is_deferred: bool) {
-        self.progress.lock().is_save_deferred = is_deferred;
+    pub(super) fn defer_save(&self) {
+        self.progress.lock().save.defer();
+    }
+
+    pub(super) fn resume_save(&self) {
+        self.progress.lock().save.resume();
     }
 
     /// Lets a thread that waits for `seq_id` take over its save from a turn whose callback is running.
     pub(super) fn take_deferred_save(&self, seq_id: SeqId) -> Option<Save> {
-        let mut progress = self.progress.lock();
-        let unsaved = progress.unsaved.filter(|unsaved| *unsaved >= seq_id && progress.is_save_deferred)?;
-        progress.is_save_deferred = false;
+        let unsaved = self.progress.lock().save.take_over(seq_id)?;
         self.save_of(unsaved)
     }
 
     /// Records that such a thread has stored `seq_id` in the cursor.
     pub(super) fn mark_stored_through(&self, seq_id: SeqId) {
-        self.first_unstored.fetch_max(seq_id.next().0, Ordering::SeqCst);
+        self.progress.lock().save.save_through(seq_id);
     }
 
     /// Returns whether the records through `seq_id` have been consumed, and stored in the cursor if there is one.
     pub(super) fn has_finished(&self, seq_id: SeqId) -> bool {
-        self.position() >= seq_id && seq_id.0 < self.first_unstored.load(Ordering::SeqCst)
+        self.position() >= seq_id && self.progress.lock().save.covers(seq_id)
     }
 
     pub(super) fn is_inline(&self) -> bool {
@@ -442,8 +439,7 @@ impl Subscription {
         progress.consecutive_failures = 0;
         progress.tailing &= !has_more;
         if self.cursor().is_some() {
-            progress.unsaved = Some(last.seq_id);
-            self.first_unstored.fetch_min(self.position().next().0, Ordering::SeqCst);
+            progress.save.consume(self.position().next(), last.seq_id);
         }
         // Publish the position last, so that a thread waiting for it sees the updated counters.
         self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
@@ -470,8 +466,7 @@ impl Subscription {
     pub(super) fn mark_stored(&self) {
         let mut progress = self.progress.lock();
         progress.consecutive_failures = 0;
-        progress.unsaved = None;
-        self.first_unstored.store(u64::MAX, Ordering::SeqCst);
+        progress.save = SaveState::Saved;
     }
 
     /// Records why the subscription is about to stop, which is not a failure.

@@ -5,8 +5,8 @@ use std::sync::Weak;
 
 use super::{CollectionInfo, Ingest, OperationRecord, PendingAppend, Result};
 use crate::backend::{
-    Attributes, CollectionStart, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Peek, ReadFrom,
-    Save, Saved, answer_all,
+    Attributes, CollectionStart, CursorState, CursorUpdate, Lookups as _, Page, PageLimits, PageRequest,
+    Peek, ReadFrom, Save, Saved, answer_all,
 };
 use crate::log::CommitObserver;
 use crate::log::metadata::cursors::check_cursor_name;

@@ -1,7 +1,7 @@
 //! The handle to a collection's cursor.
 
 use super::{Collection, LogRecords, Result};
-use crate::backend::Peek;
+use crate::backend::{Lookups as _, Peek};
 use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
 use crate::{Cursor, SeqId};
 

@@ -143,6 +143,70 @@ pub enum MetadataValue {
     SparseVector(SparseVector),
 }
 
+impl MetadataValue {
+    /// Returns `true` if the value is null.
+    #[must_use]
+    pub fn is_null(&self) -> bool {
+        matches!(self, MetadataValue::Null)
+    }
+
+    /// Returns the value if it is a string.
+    #[must_use]
+    pub fn as_str(&self) -> Option<&str> {
+        if let MetadataValue::Str(value) = self { Some(value) } else { None }
+    }
+
+    /// Returns the value if it is an integer.
+    #[must_use]
+    pub fn as_int(&self) -> Option<i64> {
+        if let MetadataValue::Int(value) = self { Some(*value) } else { None }
+    }
+
+    /// Returns the value if it is a float.
+    #[must_use]
+    pub fn as_float(&self) -> Option<f64> {
+        if let MetadataValue::Float(value) = self { Some(*value) } else { None }
+    }
+
+    /// Returns the value if it is a boolean.
+    #[must_use]
+    pub fn as_bool(&self) -> Option<bool> {
+        if let MetadataValue::Bool(value) = self { Some(*value) } else { None }
+    }
+
+    /// Returns the elements if the value is a list of strings.
+    #[must_use]
+    pub fn as_str_list(&self) -> Option<impl Iterator<Item = &str> + Clone> {
+        if let MetadataValue::StrList(list) = self { Some(list.iter().map(String::as_str)) } else { None }
+    }
+
+    /// Returns the elements if the value is a list of integers.
+    #[must_use]
+    pub fn as_int_list(&self) -> Option<impl Iterator<Item = i64> + Clone> {
+        if let MetadataValue::IntList(list) = self { Some(list.iter().copied()) } else { None }
+    }
+
+    /// Returns the elements if the value is a list of floats.
+    #[must_use]
+    pub fn as_float_list(&self) -> Option<impl Iterator<Item = f64> + Clone> {
+        if let MetadataValue::FloatList(list) = self { Some(list.iter().copied()) } else { None }
+    }
+
+    /// Returns the elements if the value is a list of booleans.
+    #[must_use]
+    pub fn as_bool_list(&self) -> Option<impl Iterator<Item = bool> + Clone> {
+        if let MetadataValue::BoolList(list) = self { Some(list.iter().copied()) } else { None }
+    }
+
+    /// Returns the index, value and optional token of each entry if the value is a sparse vector.
+    #[must_use]
+    pub fn as_sparse_vector(&self) -> Option<impl Iterator<Item = (u32, f32, Option<&str>)> + Clone> {
+        let MetadataValue::SparseVector(SparseVector { indices, values, tokens }) = self else { return None };
+        let mut tokens = tokens.iter().flatten().map(String::as_str);
+        Some(indices.iter().zip(values).map(move |(index, value)| (*index, *value, tokens.next())))
+    }
+}
+
 impl PartialEq for MetadataValue {
     fn eq(&self, other: &Self) -> bool {
         use MetadataValue::*;

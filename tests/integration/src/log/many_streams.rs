@@ -277,21 +277,26 @@ impl Hooks for FirstSegment {
     }
 }
 
-/// Returns a log of several segments that has been opened again with `options`.
-fn reopened_log(options: &Options) -> (Log, WrappedStorage<FirstSegment, MemoryStorage>) {
+/// Returns a closed log of several segments.
+fn closed_log() -> WrappedStorage<FirstSegment, MemoryStorage> {
     let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), FirstSegment::default());
     let log = open(&manual_options(), &storage);
     fill(&log, stream(1), 60);
     log.close().unwrap();
-    (open(&options.clone().read_mode(ReadMode::Positioned), &storage), storage)
+    storage
+}
+
+fn limited_options() -> Options {
+    let retention = Retention::new().max_stream_bytes(20_000);
+    small_options().read_mode(ReadMode::Positioned).retention_up_to_cursors(retention)
 }
 
 #[test]
 fn long_round_does_not_delay_syncs_or_preallocation() {
-    let (log, storage) =
-        reopened_log(&small_options().durability(Durability::Buffered(Some(Duration::from_millis(5)))));
+    let storage = closed_log();
     storage.gate.close();
-    log.set_retention_up_to_cursors(Retention::new().max_stream_bytes(20_000)).unwrap();
+    let log =
+        open(&limited_options().durability(Durability::Buffered(Some(Duration::from_millis(5)))), &storage);
     storage.gate.wait_until_blocked();
     for _ in 0..3 {
         let last = fill(&log, stream(2), 20);
@@ -305,9 +310,9 @@ fn long_round_does_not_delay_syncs_or_preallocation() {
 
 #[test]
 fn unreadable_segment_is_reported_and_does_not_stop_the_rounds() {
-    let (log, storage) = reopened_log(&small_options());
+    let storage = closed_log();
     storage.is_unreadable.store(true, Ordering::SeqCst);
-    log.set_retention_up_to_cursors(Retention::new().max_stream_bytes(20_000)).unwrap();
+    let log = open(&limited_options(), &storage);
     wait_until("the error is reported", || log.stats().background_error.is_some());
     for round in 1..=3 {
         fill(&log, stream(2), 40);

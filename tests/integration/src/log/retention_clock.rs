@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::{Error, Log, Retention};
+use stratalog::{Log, Retention};
 use testkit::clock::ClockedStorage;
 use testkit::{
-    assert_clean, log_offsets, manual_options, open, open_follower, sized, small_options, stream, thinned,
-    wait_until,
+    assert_clean, log_offsets, manual_options, open, sized, small_options, stream, thinned, wait_until,
 };
 
 const HOUR: i64 = 3_600_000_000;
@@ -74,9 +73,12 @@ fn wrong_clock_neither_purges_young_records_nor_keeps_old_ones() {
     }
 }
 
-/// Enforces a policy of ten hours, and returns the number of records that policies have purged in this session.
+fn limited_options() -> stratalog::Options {
+    manual_options().retention_up_to_cursors(max_age_hours(10))
+}
+
+/// Enforces the policies, and returns the number of records that policies have purged in this session.
 fn enforce_age_limit(log: &Log) -> u64 {
-    log.set_retention_up_to_cursors(max_age_hours(10)).unwrap();
     log.run_maintenance().unwrap();
     log.stats().retention.purged_records
 }
@@ -94,7 +96,7 @@ fn policy_in_some_sessions_survives_a_clock_that_jumps_ahead() {
             }
             clock.advance(HOUR - hour % 2);
             clock.set(START + hour * HOUR + if hour >= 15 { DECADE } else { 0 });
-            let log = open(&manual_options(), &clock);
+            let log = open(&limited_options(), &clock);
             enforce_age_limit(&log);
             let remaining = log_offsets(&log, stream(1)).len() as i64;
             let least = if hour >= 15 { 7 } else { 9 };
@@ -171,7 +173,7 @@ fn first_age_limit_does_not_trust_the_clock() {
     log.close().unwrap();
     clock.set(START + DECADE);
     for expected in [0, 0, 1] {
-        let log = open(&manual_options(), &clock);
+        let log = open(&limited_options(), &clock);
         assert_eq!(enforce_age_limit(&log), expected);
         log.close().unwrap();
         clock.advance(6 * HOUR);
@@ -187,7 +189,7 @@ fn first_age_limit_counts_the_time_since_earlier_sessions() {
         log.close().unwrap();
         clock.advance(6 * HOUR);
     }
-    let log = open(&manual_options(), &clock);
+    let log = open(&limited_options(), &clock);
     assert_eq!(enforce_age_limit(&log), 2);
 }
 
@@ -243,17 +245,21 @@ fn append_hourly(log: &Log, clock: &ClockedStorage, records: u64) {
 }
 
 #[test]
-fn new_policy_wakes_the_maintenance_thread() {
+fn new_policy_applies_without_a_write() {
     let clock = ClockedStorage::at(START);
     let log = open(&small_options(), &clock);
     append_hourly(&log, &clock, 20);
     log.stream(stream(1)).cursor("slow").advance(testkit::seq_at(&log, stream(1), 5)).unwrap();
-    // The purge could overtake a reader.
-    let purged = || log.stream(stream(1)).purge_point().map(|point| point.log_offset.0);
-    log.set_retention_up_to_cursors(max_age_hours(10)).unwrap();
-    wait_until("consumed records are purged", || purged() == Some(5));
-    log.set_retention_past_cursors(max_age_hours(8)).unwrap();
-    wait_until("unconsumed records are purged", || purged() == Some(12));
+    log.close().unwrap();
+    let up_to_cursors = small_options().retention_up_to_cursors(max_age_hours(10));
+    let past_cursors = up_to_cursors.clone().retention_past_cursors(max_age_hours(8));
+    for (options, expected) in [(up_to_cursors, 5), (past_cursors, 12)] {
+        let log = open(&options, &clock);
+        // The purge could overtake a reader.
+        let purged = || log.stream(stream(1)).purge_point().map(|point| point.log_offset.0);
+        wait_until("the records are purged", || purged() == Some(expected));
+        log.close().unwrap();
+    }
 }
 
 #[test]
@@ -263,18 +269,17 @@ fn relaxed_policy_keeps_records_that_had_expired() {
     log.stream(stream(1)).cursor("slow").open().unwrap();
     append_hourly(&log, &clock, 20);
     log.run_maintenance().unwrap();
-    log.set_retention_up_to_cursors(max_age_hours(15)).unwrap();
-    assert!(matches!(log.set_retention_up_to_cursors(max_age_hours(0)), Err(Error::OutOfRange { .. })));
+    log.close().unwrap();
+    let log = open(&manual_options().retention_up_to_cursors(max_age_hours(15)), &clock);
     log.stream(stream(1)).cursor("slow").remove().unwrap();
     log.run_maintenance().unwrap();
     assert_eq!(log_offsets(&log, stream(1)).len(), 15);
 
-    log.set_retention_up_to_cursors(Retention::new()).unwrap();
+    log.close().unwrap();
+    let log = open(&manual_options(), &clock);
     clock.advance(DECADE);
     log.run_maintenance().unwrap();
     assert_eq!(log_offsets(&log, stream(1)).len(), 15);
-    let follower = open_follower(&manual_options(), &clock);
-    assert!(matches!(follower.set_retention_past_cursors(max_age_hours(1)), Err(Error::ReadOnly)));
 }
 
 #[test]

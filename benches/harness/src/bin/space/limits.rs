@@ -31,11 +31,11 @@ pub(crate) struct Args {
 pub(crate) fn run(target: &LogArgs, args: &Args) -> Result<()> {
     target.check_new()?;
     let baseline = used_bytes(&target.dir)?;
-    let log = target.open()?;
-    log.set_retention_up_to_cursors(match args.max_age {
+    let retention = match args.max_age {
         Some(seconds) => Retention::new().max_age(Duration::from_secs(seconds)),
         None => Retention::new().max_log_bytes(256 * MIB),
-    })?;
+    };
+    let log = target.options().retention_up_to_cursors(retention).open(&target.dir)?;
     println!(
         "| Seconds | MiB per second | Peak of unpurged records, MiB | Peak of used space | p99 of appends, ms |"
     );

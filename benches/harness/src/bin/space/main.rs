@@ -52,8 +52,12 @@ enum Workload {
 
 impl LogArgs {
     fn open(&self) -> Result<Log> {
+        Ok(self.options().open(&self.dir)?)
+    }
+
+    fn options(&self) -> Options {
         let durability = if self.buffered { Durability::Buffered(None) } else { Durability::Sync };
-        Ok(Options::new().durability(durability).open(&self.dir)?)
+        Options::new().durability(durability)
     }
 
     /// Fails if the directory exists, because the workloads purge records.

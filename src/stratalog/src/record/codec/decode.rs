@@ -110,16 +110,10 @@ impl RecordView {
 
     /// Returns a view of the metadata, if present.
     #[must_use]
-    pub fn metadata_view(&self) -> Option<MetadataView<'_>> {
+    pub fn metadata(&self) -> Option<MetadataView<'_>> {
         let bytes = self.field(self.uri_end, self.payload.len());
         let open = || MetadataView::open(Reader::new(bytes, self.uri_end)).ok();
         self.has(flag::METADATA).then(open).flatten()
-    }
-
-    /// Returns an owned copy of the metadata, if present.
-    #[must_use]
-    pub fn metadata(&self) -> Option<Metadata> {
-        self.metadata_view().map(|view| view.to_metadata())
     }
 
     /// Returns the encoded record.
@@ -138,7 +132,7 @@ impl RecordView {
             embedding: self.embedding().map(|view| view.to_embedding()),
             document: self.document().map(str::to_owned),
             uri: self.uri().map(str::to_owned),
-            metadata: self.metadata(),
+            metadata: self.metadata().map(|view| view.to_metadata()),
         }
     }
 
@@ -364,13 +358,13 @@ impl<'a> MetadataView<'a> {
 
     /// Returns the value for `key`, if present. Takes linear time.
     #[must_use]
-    pub fn find(&self, key: &str) -> Option<ValueView<'a>> {
+    pub fn get(&self, key: &str) -> Option<ValueView<'a>> {
         self.iter().find(|(k, _)| *k == key).map(|(_, value)| value)
     }
 
     /// Returns an owned copy of the metadata.
     #[must_use]
-    fn to_metadata(&self) -> Metadata {
+    pub fn to_metadata(&self) -> Metadata {
         let mut entries = Vec::with_capacity(self.count);
         entries.extend(self.iter().map(|(key, value)| (key.to_owned(), value.to_value())));
         Metadata::from_entries_unchecked(entries)

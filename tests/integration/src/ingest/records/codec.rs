@@ -87,7 +87,7 @@ fn view_accessors_do_not_copy() {
     assert_eq!(view.encoding(), Some(Encoding::Float32));
     assert_eq!(view.document(), Some("text"));
     assert_eq!(view.uri(), Some("file:///x"));
-    assert_eq!(view.metadata(), record.metadata);
+    assert_eq!(view.metadata().map(|metadata| metadata.to_metadata()), record.metadata);
     assert_eq!(view.payload(), &payload);
 
     let buffer = payload.as_ptr_range();
@@ -105,19 +105,19 @@ fn view_accessors_do_not_copy() {
 #[test]
 fn metadata_view_returns_typed_values() {
     let view = RecordView::decode(encode(&complete_record())).unwrap();
-    let metadata = view.metadata_view().unwrap();
+    let metadata = view.metadata().unwrap();
     assert_eq!((metadata.len(), metadata.is_empty()), (11, false));
-    assert!(metadata.find("null").unwrap().is_null());
-    assert_eq!(metadata.find("str").unwrap().as_str(), Some("é\0"));
-    assert_eq!(metadata.find("int").unwrap().as_int(), Some(i64::MIN));
-    assert_eq!(metadata.find("int").unwrap().as_float(), None);
-    assert_eq!(metadata.find("float").unwrap().as_float().map(f64::to_bits), Some(1 << 63));
-    assert_eq!(metadata.find("bool").unwrap().as_bool(), Some(true));
-    assert_eq!(metadata.find("ints").unwrap().to_value(), vec![1i64, -2].into());
-    assert!(metadata.find("absent").is_none());
+    assert!(metadata.get("null").unwrap().is_null());
+    assert_eq!(metadata.get("str").unwrap().as_str(), Some("é\0"));
+    assert_eq!(metadata.get("int").unwrap().as_int(), Some(i64::MIN));
+    assert_eq!(metadata.get("int").unwrap().as_float(), None);
+    assert_eq!(metadata.get("float").unwrap().as_float().map(f64::to_bits), Some(1 << 63));
+    assert_eq!(metadata.get("bool").unwrap().as_bool(), Some(true));
+    assert_eq!(metadata.get("ints").unwrap().to_value(), vec![1i64, -2].into());
+    assert!(metadata.get("absent").is_none());
 
     let bare = RecordView::decode(encode(&OperationRecord::add("a"))).unwrap();
-    assert!(bare.metadata_view().is_none() && bare.document().is_none() && bare.uri().is_none());
+    assert!(bare.metadata().is_none() && bare.document().is_none() && bare.uri().is_none());
     assert!(bare.embedding().is_none());
 }
 
@@ -206,4 +206,30 @@ fn any_record_round_trips() {
         Ok(())
     })
     .budget_ms(1_000);
+}
+
+#[test]
+fn owned_metadata_has_the_accessors_of_the_view() {
+    let view = RecordView::decode(encode(&complete_record())).unwrap();
+    let metadata = view.metadata().unwrap();
+    let copy = metadata.to_metadata();
+    // The text of floats is equal even if they are NaN.
+    macro_rules! describe {
+        ($value:expr) => {{
+            let value = $value;
+            let scalars =
+                (value.is_null(), value.as_str(), value.as_int(), value.as_float(), value.as_bool());
+            let lists = (
+                value.as_str_list().map(Vec::from_iter),
+                value.as_int_list().map(Vec::from_iter),
+                value.as_float_list().map(Vec::from_iter),
+                value.as_bool_list().map(Vec::from_iter),
+                value.as_sparse_vector().map(Vec::from_iter),
+            );
+            format!("{scalars:?} {lists:?}")
+        }};
+    }
+    for (key, value) in metadata.iter() {
+        assert_eq!(describe!(copy.get(key).unwrap()), describe!(value));
+    }
 }

@@ -53,9 +53,9 @@ pub struct RetentionStats {
 
 /// The policies that are applied continuously.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Policies {
-    pub(crate) up_to_cursors: Retention,
-    pub(crate) past_cursors: Retention,
+struct Policies {
+    up_to_cursors: Retention,
+    past_cursors: Retention,
 }
 
 impl Policies {
@@ -173,20 +173,6 @@ impl RetentionEnforcer {
     /// Stops the background task, after waiting for its round.
     pub(crate) fn stop(&self) {
         self.task.join();
-    }
-
-    /// Changes the policies, after waiting for a round that is still applying the old ones.
-    pub(crate) fn update_policies(&self, update: impl FnOnce(&mut Policies)) -> Result<()> {
-        self.appender.check_running()?;
-        let mut state = self.state.lock();
-        let mut policies = state.policies;
-        update(&mut policies);
-        policies.up_to_cursors.validate().and(policies.past_cursors.validate())?;
-        // Records that the old policies have marked must not be purged under the new ones.
-        *state = RetentionState::new(policies);
-        drop(state);
-        self.task.notify();
-        Ok(())
     }
 
     /// Makes retention trust the system clock and the existing timestamps.
