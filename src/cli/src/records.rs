@@ -225,13 +225,14 @@ impl<'a> RecordPrinter<'a> {
         RecordPrinter { coverage, ..self }
     }
 
-    /// Fails if expected records were not printed, unless a loss has already been reported.
+    /// Fails if expected records were purged before they could be printed.
     pub(crate) fn check_complete(&self) -> Result<(), CliError> {
-        if self.last_skipped.is_some() || self.coverage.as_ref().is_none_or(Coverage::is_complete) {
+        let Some(coverage) = &self.coverage else { return Ok(()) };
+        if coverage.is_complete() || !coverage.is_overtaken(self.log)? {
             return Ok(());
         }
         Err(CliError::failed(
-            "the output is incomplete, because records were purged or lost before they were printed",
+            "the output is incomplete, because records were purged before they were printed",
         )
         .help("for a complete copy of a busy log, take a snapshot; `--skip-purged` accepts the gaps"))
     }
@@ -322,7 +323,7 @@ impl<'a> RecordPrinter<'a> {
 
     fn print(&mut self, out: &mut Output, record: &Record) -> Result<(), CliError> {
         self.reached_until |= self.args.until.is_some_and(|until| record.unix_micros >= until);
-        if self.reached_until {
+        if self.reached_until || self.coverage.as_mut().is_some_and(|coverage| !coverage.admit(record)) {
             return Ok(());
         }
         // A remote listing includes unnamed collections, so one that is missing was created since. In a
@@ -333,9 +334,6 @@ impl<'a> RecordPrinter<'a> {
             self.formatter.names = Names::load(self.log, None)?;
         }
         self.printed += 1;
-        if let Some(coverage) = &mut self.coverage {
-            coverage.add(record);
-        }
         out.bytes(self.formatter.line(record)?)
     }
 

@@ -144,6 +144,17 @@ impl RemoteBackend {
         }
     }
 
+    fn get_collection(&self, id: StreamId, with_cursors: bool) -> Result<v1::Collection> {
+        loop {
+            let before = self.cache.get(id);
+            let request = v1::GetCollectionRequest { collection: id.to_string(), with_cursors };
+            let response = call!(self.rpc, ReadOnly, get_collection(request))?;
+            if self.refresh_cache(id, before, &response.status()) {
+                return Ok(response);
+            }
+        }
+    }
+
     /// Caches a status, given the one from `before` it was requested. Returns `false` if the log has lost writes, in which
     /// case the status must be requested again.
     fn refresh_cache(
@@ -257,6 +268,10 @@ impl Backend for RemoteBackend {
         response.results.into_iter().map(lists::decode_saved).collect()
     }
 
+    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
+        Ok(self.get_collection(id, false)?.status())
+    }
+
     fn watch(&self, ids: &[StreamId]) -> Result<Vec<Result<()>>> {
         self.watcher.add(ids)
     }
@@ -309,12 +324,7 @@ impl Backend for RemoteBackend {
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
-        let request = v1::GetCollectionRequest { collection: id.to_string(), with_cursors: true };
-        call!(self.rpc, ReadOnly, get_collection(request))?
-            .cursors
-            .into_iter()
-            .map(Cursor::try_from)
-            .collect()
+        self.get_collection(id, true)?.cursors.into_iter().map(Cursor::try_from).collect()
     }
 
     fn update_cursor(

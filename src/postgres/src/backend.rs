@@ -196,10 +196,6 @@ impl PostgresBackend {
         Ok((status, response.rows.first().map_or(Ok(0), |row| get_u64(row, "located"))?))
     }
 
-    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
-        self.store.run(|store| async move { store.collection(id).await })
-    }
-
     /// Refreshes the cache after a write. Errors are ignored because the write itself has succeeded.
     fn refresh(&self, id: StreamId) {
         let _ = self.collection(id);
@@ -262,6 +258,10 @@ impl Backend for PostgresBackend {
 
     fn save_many(&self, saves: &[Save], may_wait: bool) -> Result<Vec<Saved>> {
         cursors::save_many(&self.store, saves, may_wait)
+    }
+
+    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
+        self.store.run(|store| async move { store.collection(id).await })
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {

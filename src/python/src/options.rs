@@ -157,10 +157,13 @@ pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     let name: String = value
         .extract()
         .map_err(|_| expected("a non-negative SeqId, a cursor name, Start.NOW or None", value))?;
+    if !name.is_empty() && name.trim().is_empty() {
+        return Err(expected("a SeqId, or a cursor name that is not blank", value));
+    }
     if is_integer(&name) {
         return Err(invalid_argument(format!(
             "{name:?} is a number written as text, but a string names a cursor; to start after that SeqId, pass \
-             int(start)"
+             int(start), and give a cursor a name that is not a number"
         )));
     }
     Ok(Start::cursor(name))

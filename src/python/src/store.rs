@@ -248,9 +248,9 @@ impl Store {
         id: String,
         stream: Stream,
         seq_id: u64,
-        seconds: f64,
+        seconds: Option<f64>,
     ) -> PyResult<()> {
-        let timeout = options::duration("timeout", seconds)?;
+        let timeout = timeout(seconds)?;
         self.handle()?
             .run(py, move |handle| handle.find_subscriptions(&id)?.wait_for(stream.0, SeqId(seq_id), timeout))
     }
@@ -282,10 +282,10 @@ impl Store {
     }
 
     /// Waits up to `seconds` until the subscription has consumed its records through `seq_id`.
-    fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: f64) -> PyResult<()> {
+    fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: Option<f64>) -> PyResult<()> {
         let id = SubscriptionId::from(id);
-        let timeout = options::duration("timeout", seconds)?;
-        self.run(py, move |ingest| ingest.wait_for(&id, SeqId(seq_id), Some(timeout)))
+        let timeout = timeout(seconds)?;
+        self.run(py, move |ingest| ingest.wait_for(&id, SeqId(seq_id), timeout))
     }
 
     /// Ends a subscription, and returns whether its callback returned within `timeout` seconds.
@@ -426,6 +426,10 @@ impl Store {
         }
     }
 
+    fn is_remote(&self) -> PyResult<bool> {
+        Ok(self.get()?.log().is_none())
+    }
+
     pub(crate) fn is_closed(&self) -> PyResult<bool> {
         Ok(matches!(self.get()?.subscription(&"".into()), Err(Error::Log(LogError::Closed))))
     }
@@ -475,7 +479,10 @@ impl Store {
 
 /// Parses the time to wait for callbacks. During finalization, they can never return.
 fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
-    let seconds = if interpreter::is_finalizing() { Some(0.0) } else { seconds };
+    timeout(if interpreter::is_finalizing() { Some(0.0) } else { seconds })
+}
+
+fn timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     seconds.map(|seconds| options::duration("timeout", seconds)).transpose()
 }
 

@@ -337,3 +337,13 @@ def test_position_as_text_is_not_taken_for_a_cursor(start: str) -> None:
                 call()
         assert notes.cursors() == []
         assert follow(notes, "v2", last) == ["a"]
+
+
+def test_wait_without_a_timeout_ends_with_the_deadline(tmp_path: Path) -> None:
+    with service(tmp_path) as address:
+        ingest = connect(address, deadline=5)
+        [last] = ingest.collection("notes").append(ids("a"))
+        indexer = ingest.subscribe_all(lambda name, records: None, "c")
+        indexer.wait_for("notes", last)
+    with ingest, pytest.raises(errors.UnreachableError):
+        indexer.wait_for("notes", last)

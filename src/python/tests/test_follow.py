@@ -108,6 +108,19 @@ def test_new_loop_starts_with_the_unfinished_batch(ingest: Ingest) -> None:
     assert (saved_ids, saved(notes)) == ([str(n) for n in range(1, 201)], 200)
 
 
+def test_anext_acknowledges_only_what_it_has_returned() -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c", max_batch_records=1) as batches:
+            async for _ in batches:
+                break
+            assert (await anext(batches)).ids == (await anext(aiter(batches))).ids == ["1"]
+            with pytest.raises(errors.InvalidArgumentError, match="one loop at a time"):
+                await asyncio.gather(anext(batches), anext(batches))
+        assert saved(notes) == 0
+
+    asyncio.run(main(filled(Ingest.ephemeral())))
+
+
 def test_cancellation_at_any_await_neither_skips_nor_repeats(ingest: Ingest) -> None:
     async def consume() -> None:
         async with notes.follow("c", max_batch_records=1) as batches:

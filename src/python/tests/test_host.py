@@ -71,3 +71,19 @@ def test_remote_async_appends_keep_their_threads(tmp_path: Path) -> None:
                 assert asyncio.run(append(1)) & asyncio.run(append(20))
         """
         run(program, tmp_path)
+
+
+def test_chroma_client_leaves_no_standard_descriptor_to_a_lock_or_socket(tmp_path: Path) -> None:
+    program = """
+        import os
+        from stratalog.chroma import PersistentClient
+        os.closerange(0, 3)
+        PersistentClient("db").list_collections()
+        assert all(os.readlink(f"/proc/self/fd/{n}") == os.devnull for n in range(3))
+    """
+    # The second process is a guest of the first.
+    guest = f"""
+        import subprocess, sys
+        subprocess.run([sys.executable, "-c", {"if True:" + program!r}], check=True)
+    """
+    run(program + guest, tmp_path)

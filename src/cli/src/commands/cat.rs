@@ -33,7 +33,7 @@ pub(crate) struct Args {
     /// Maximum number of records to print
     #[arg(long, value_name = "N", value_parser = parse::number, allow_negative_numbers = true)]
     limit: Option<u64>,
-    /// Skip records that were purged or lost instead of failing
+    /// Skip purged records instead of failing, and with --from or --offset also lost ones
     #[arg(long)]
     skip_purged: bool,
     /// Report and skip corrupt records; the exit code is still 4
@@ -54,7 +54,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     };
     let skip = Skip { missing: args.skip_purged || !start.is_exact(), corrupt: args.skip_corrupt };
     let has_end = args.to.is_some() || args.limit.is_some() || args.read.until.is_some();
-    let is_copy = !start.is_exact() && args.read.since.is_none() && !has_end && !args.skip_purged;
+    let is_copy =
+        !start.is_exact() && args.read.since.is_none() && !has_end && !args.skip_purged && !args.skip_corrupt;
     let coverage = is_copy.then(|| Coverage::new(&log, args.read.collection.as_ref())).transpose()?;
     let mut printer =
         RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId), skip)?.expecting(coverage);

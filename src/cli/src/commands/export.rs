@@ -152,7 +152,7 @@ mod enabled {
         let mut coverage = Coverage::new(log, name)?;
         let total = coverage.remaining();
         let progress = progress::start("{bar:10} {human_pos}/{human_len} records, {eta} left", Some(total));
-        let mut names = Names::load(log, name)?;
+        let names = Names::load(log, name)?;
         let mut reader = RecordReader::open(log, name, Start::Oldest, None)?;
         let mut writer = RowWriter::new(file).map_err(write_error)?;
         let mut records = 0;
@@ -164,7 +164,8 @@ mod enabled {
                 );
             }
             let record = match reader.next_record() {
-                Ok(Some(record)) => record,
+                Ok(Some(record)) if coverage.admit(&record) => record,
+                Ok(Some(_)) => continue,
                 Ok(None) => break,
                 Err(error)
                     if (reader::is_lost(&error) || matches!(error, Error::Purged { .. }))
@@ -180,11 +181,6 @@ mod enabled {
                 CliError::failed(format!("SeqId {}: {error}", record.seq_id))
                     .help("nothing was exported; `cat --raw` prints payloads that are not operation records")
             })?;
-            // A remote backend lists even unnamed collections, so an unknown one is new. Reload the names.
-            if log.log().is_none() && !names.contains(record.stream) {
-                names = Names::load(log, None)?;
-            }
-            coverage.add(&record);
             writer.push(record, view, &names).map_err(write_error)?;
             records += 1;
             progress.set_position(records);

@@ -9,7 +9,8 @@ use stratalog::{LogOffset, Record, StreamId, StreamName};
 /// The records that a complete copy has yet to receive.
 pub(crate) struct Coverage {
     remaining: HashMap<StreamId, Range<LogOffset>>,
-    has_gap: bool,
+    /// The first log offset that the copy has skipped, by collection.
+    skipped: HashMap<StreamId, LogOffset>,
 }
 
 impl Coverage {
@@ -19,7 +20,7 @@ impl Coverage {
             Some(name) => [(name.id(), log.collection(name).log_offsets()?)].into(),
             None => log.collections()?.into_iter().map(|info| (info.id, info.status.log_offsets)).collect(),
         };
-        Ok(Coverage { remaining, has_gap: false })
+        Ok(Coverage { remaining, skipped: HashMap::new() })
     }
 
     /// Returns the number of records that are still expected.
@@ -27,15 +28,33 @@ impl Coverage {
         self.remaining.values().map(|offsets| offsets.end.0.saturating_sub(offsets.start.0)).sum()
     }
 
-    pub(crate) fn add(&mut self, record: &Record) {
+    /// Counts a record, and returns whether it belongs in the copy. A newer one does not, because the reader may have
+    /// missed its predecessors.
+    pub(crate) fn admit(&mut self, record: &Record) -> bool {
         let offset = record.log_offset;
-        let offsets = self.remaining.entry(record.stream).or_insert(offset..offset);
-        self.has_gap |= offset > offsets.start;
+        let Some(offsets) = self.remaining.get_mut(&record.stream).filter(|offsets| offset < offsets.end)
+        else {
+            return false;
+        };
+        if offset > offsets.start {
+            self.skipped.entry(record.stream).or_insert(offsets.start);
+        }
         offsets.start = offset.next();
+        true
     }
 
-    /// Returns whether the copy has every expected record, and no gap among any newer ones.
     pub(crate) fn is_complete(&self) -> bool {
-        !self.has_gap && self.remaining() == 0
+        self.skipped.is_empty() && self.remaining() == 0
+    }
+
+    /// Returns whether any missing record has been purged, as opposed to having been lost before the copy began.
+    pub(crate) fn is_overtaken(&self, log: &Ingest) -> Result<bool> {
+        for (id, offsets) in &self.remaining {
+            let first_missing = self.skipped.get(id).copied().unwrap_or(offsets.start);
+            if first_missing < offsets.end && first_missing < log.collection(*id).log_offsets()?.start {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

@@ -405,3 +405,24 @@ fn copy_that_a_purge_overtakes_fails() {
         assert_eq!(output.status.code(), Some(code), "{flags}");
     }
 }
+
+#[test]
+fn copy_has_no_part_of_a_fork_that_is_created_meanwhile() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let log = log_from_one(&dir);
+    ["x", "x", "y", "y", "x"].iter().for_each(|name| append_lines(&log, name, &bulk_records(500)));
+    log.delete_log("y").unwrap();
+    append_lines(&log, "x", &bulk_records(500));
+    drop(log);
+    let mut cat = start(&format!("cat --dir {dir}"));
+    cat.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+    let log = stratalog::ingest::Ingest::open(&dir).unwrap();
+    log.collection("x").fork("fork", stratalog::LogOffset(1)).unwrap();
+    // The reader learns of the fork when it finds a compacted file.
+    log.compact(&stratalog::CompactOptions::new()).unwrap();
+    log.close().unwrap();
+    let output = cat.wait_with_output().unwrap();
+    assert_eq!((line_count(&output.stdout), output.status.code()), (2000, Some(0)));
+}

@@ -204,8 +204,12 @@ fn hung_host_does_not_hide_the_primary() {
 fn idle_connections_are_closed() {
     let (url, processes) = traced_address();
     let ingest = options(&schema()).connect(&url).unwrap();
+    while processes().lines().count() < 3 {
+        testkit::run_threads(8, |_| drop(ingest.collections().unwrap()));
+    }
     std::thread::sleep(Duration::from_secs(30));
-    wait_until("the connections are closed", || processes().is_empty());
+    // The ticks of the log's clock keep one in use.
+    wait_until("the other connections are closed", || processes().lines().count() <= 1);
     ingest.submit_embedding(collection(1), &record("a")).unwrap();
 }
 

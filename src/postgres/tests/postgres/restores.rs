@@ -133,17 +133,25 @@ fn data_only_dump_under_any_clock() {
     }
 }
 
+/// Copies a database whose clients may connect again at any time, until the copy has locked it.
+fn copy_database(name: &str, copy: &str) {
+    let create = format!("create database {copy} template {name}");
+    let disconnect =
+        format!("select pg_terminate_backend(pid) from pg_stat_activity where datname = '{name}'");
+    std::thread::scope(|scope| {
+        let creator = scope.spawn(|| sql(&direct_address(), &create));
+        while !creator.is_finished() {
+            sql(&direct_address(), &disconnect);
+        }
+    });
+}
+
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn database_from_a_template() {
     let (name, url) = create_database();
     let template = schema();
-    let back_up = || {
-        let disconnect =
-            format!("select pg_terminate_backend(pid) from pg_stat_activity where datname = '{name}'");
-        sql(&direct_address(), &disconnect);
-        sql(&direct_address(), &format!("create database {template} template {name}"));
-    };
+    let back_up = || copy_database(&name, &template);
     check_restore(&url, back_up, || recreate_database(&name, &template));
 }
 
@@ -156,11 +164,7 @@ fn repeated_batch_in_another_collection_does_not_hide_a_loss() {
     let first = testkit::idempotent(stratalog::ProducerId::from_u128(1), 1);
     let repeat = || log.collection(B).append((&[record("b")], &first)).unwrap();
     repeat();
-    sql(
-        &direct_address(),
-        &format!("select pg_terminate_backend(pid) from pg_stat_activity where datname = '{name}'"),
-    );
-    sql(&direct_address(), &format!("create database {template} template {name}"));
+    copy_database(&name, &template);
     let lost = write(&log, 1);
     repeat();
     recreate_database(&name, &template);

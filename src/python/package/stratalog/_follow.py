@@ -94,6 +94,8 @@ class CursorFollower(Follower):
         self._cursor = cursor
         self._is_entered = False
         self._loops = 0
+        self._direct_loop = 0
+        """The number of the loop that the calls of ``anext`` on this object form."""
         self._consumed = 0
         self._returned = 0
         """The SeqId through which the current loop has received the records."""
@@ -109,17 +111,22 @@ class CursorFollower(Follower):
         await self.aclose()
 
     def __aiter__(self) -> AsyncIterator[_native.Records]:
-        self._loops += 1
-        self._returned = self._consumed
-        return _Loop(self, self._loops)
+        return _Loop(self, self._start_loop())
 
     async def __anext__(self) -> _native.Records:
-        return await self._next_in_loop(self._loops)
+        if self._direct_loop != self._loops:
+            self._direct_loop = self._start_loop()
+        return await self._next_in_loop(self._direct_loop)
 
     async def aclose(self) -> None:
         """End the iteration and save the cursor. A save that fails or takes three seconds is logged."""
         if pull := self._end():
             await _finish(pull.stop(self._consumed), self._report_unsaved)
+
+    def _start_loop(self) -> int:
+        self._loops += 1
+        self._returned = self._consumed
+        return self._loops
 
     async def _next_in_loop(self, loop: int) -> _native.Records:
         if not self._is_entered:
@@ -129,24 +136,18 @@ class CursorFollower(Follower):
                 "        async for records in batches:\n"
                 "            ..."
             )
-        self._check_loop(loop)
-        self._consumed = self._returned
-        records = await self._next(self._consumed)
-        self._check_loop(loop)
+        if loop != self._loops:
+            raise _shared_error()
+        self._consumed = consumed = self._returned
+        records = await self._next(consumed)
+        if loop != self._loops or consumed != self._returned:
+            raise _shared_error()
         self._returned = records[-1].seq_id
         return records
 
-    def _check_loop(self, loop: int) -> None:
-        if loop != self._loops:
-            raise InvalidArgumentError(
-                "another loop has taken this iterator over; use one loop at a time, because asking for a batch "
-                "acknowledges all earlier ones"
-            )
-
     def _report_unsaved(self, reason: object) -> None:
         logger.warning(
-            "cursor %r of collection %s was not saved, so its next consumer may receive the records through "
-            "SeqId %d again: %s",
+            "cursor %r of collection %s was not saved at SeqId %d: %s",
             self._cursor,
             self._collection,
             self._consumed,
@@ -168,6 +169,13 @@ class _Loop(AsyncIterator[_native.Records]):
         return await self._follower._next_in_loop(self._number)
 
 
+def _shared_error() -> InvalidArgumentError:
+    return InvalidArgumentError(
+        "another loop or task has taken this iterator over; use one loop at a time, because asking for a batch "
+        "acknowledges all earlier ones"
+    )
+
+
 async def _finish(stop: _native.Pending, report: Callable[[object], None]) -> None:
     """Await ``stop`` for a limited time, and ``report`` its failure. A cancellation takes effect afterwards."""
     deadline = time.monotonic() + _STOP_SECONDS
@@ -184,7 +192,7 @@ async def _finish(stop: _native.Pending, report: Callable[[object], None]) -> No
                 return report(error)
             except TimeoutError:
                 break
-        report("the log does not respond")
+        report("the log does not respond, so the next consumer may receive those records again")
     finally:
         stop.cancel()
         if cancellation:

@@ -124,7 +124,7 @@ class Subscription(_Subscriber):
             InvalidArgumentError: ``seq_id`` is not committed, the subscription terminated before reaching
                 it, or the caller is a callback.
         """
-        _wait(partial(self._store.wait_for, self.id, seq_id), timeout)
+        _wait(self._store, partial(self._store.wait_for, self.id, seq_id), timeout)
 
     def __repr__(self) -> str:
         return f"<Subscription {self.id}, {self.status.state}>"
@@ -158,7 +158,7 @@ class Subscriptions(_Subscriber):
 
     def wait_for(self, collection: StreamName, seq_id: int, timeout: float | None = None) -> None:
         """Wait until a collection's records through ``seq_id`` are consumed. See ``Subscription.wait_for``."""
-        _wait(partial(self._store.wait_for_collection, self.id, collection, seq_id), timeout)
+        _wait(self._store, partial(self._store.wait_for_collection, self.id, collection, seq_id), timeout)
 
     def __repr__(self) -> str:
         return f"<Subscriptions {self.id}>"
@@ -305,9 +305,11 @@ class Collection(BaseStream):
                     await index(records)
 
         Asking for the next batch acknowledges the previous one. A batch at which you leave the loop is therefore
-        delivered again, also by a new loop in the same block. The cursor is saved when the iterator has caught up,
-        about every 100 ms while it is behind, and at the end of the block. That last save takes at most three
-        seconds, and its failure is logged.
+        delivered again, also by a new ``async for`` over ``batches``. With ``anext``, begin each loop with
+        ``aiter(batches)``, because the iterator cannot otherwise tell that you have left one.
+
+        The cursor is saved when the iterator has caught up, about every 100 ms while it is behind, and at the
+        end of the block. That last save takes at most three seconds, and its failure is logged.
 
         Pass ``advance_cursor=False`` if you save your work later, and advance the cursor yourself. An iterator
         that advances no cursor needs no block, and returns each batch only once.
@@ -507,8 +509,11 @@ class Ingest(BaseLog):
         forget_subscriptions(self._store)
 
 
-def _wait(wait: Callable[[float], None], timeout: float | None) -> None:
+def _wait(store: _native.Store, wait: Callable[[float | None], None], timeout: float | None) -> None:
     """Implement ``wait_for`` with ``wait``, which waits for the given number of seconds."""
+    if store.is_remote():
+        # Signals can interrupt a remote call, and short waits would abandon each request to a slow server.
+        return wait(None if timeout == math.inf else timeout)
     remaining = math.inf if timeout is None else timeout
     deadline = time.monotonic() + remaining
     max_attempts = None

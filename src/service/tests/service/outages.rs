@@ -217,3 +217,16 @@ fn last_save_of_a_stream_gives_up_and_can_be_repeated() {
     };
     with_timeout(|| Runtime::new().unwrap().block_on(consume));
 }
+
+#[test]
+fn blocking_loop_with_a_timeout_can_stop() {
+    let fixture = Fixture::new(None);
+    fixture.append("a");
+    let mut pull = fixture.ingest.collection("a").pull(Start::cursor("c")).unwrap();
+    while pull.next_batch(Duration::from_millis(10)).unwrap().is_empty() {}
+    fixture.network.send_replace(Network::Down);
+    with_timeout(move || {
+        pull.acknowledge().unwrap();
+        pull.save().unwrap_err();
+    });
+}

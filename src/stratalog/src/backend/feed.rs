@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use super::combiner::Combiner;
 use super::{
-    Backend, CursorState, CursorUpdate, Lookups as _, Page, PageLimits, PageRequest, Save, SaveReport, Saved,
-    StatusCache, answer_all,
+    Backend, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Save, SaveReport, Saved, StatusCache,
+    answer_all,
 };
 use crate::hub::{BatchLimits, Feed, FeedReader};
 use crate::log::CommitObserver;
@@ -61,7 +61,7 @@ impl CursorStore for CachedFeed {
     }
 
     fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState> {
-        Ok(self.backend.cursor_state(stream, name)?)
+        Ok(super::cursor_state(&*self.backend, stream, name)?)
     }
 
     fn update_cursor(

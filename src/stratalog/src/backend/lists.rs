@@ -1,7 +1,7 @@
 //! The reads that serve many collections at once.
 
 use super::{Backend, CursorState, PAGE_BYTES, PAGE_RECORDS};
-use crate::outcome::{CollectionInfo, CollectionStatus, Result};
+use crate::outcome::{CollectionInfo, Result};
 use crate::{Error as LogError, Record, SeqId, StreamId};
 
 /// The maximum number of entries in a list of reads or saves.
@@ -120,24 +120,15 @@ pub(crate) fn answer_all<Q, A>(requests: &[Q], call: impl Fn(&[Q]) -> Result<Vec
     Ok(answers)
 }
 
-/// The lookups of one collection, which [`Backend::read_many`] answers.
-pub(crate) trait Lookups: Backend {
-    /// Fetches the status of a collection, and refreshes its entry in the cache.
-    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
-        Ok(self.look_up(PageRequest::status(id))?.collection.status)
-    }
-
-    /// Returns a cursor and its generation, as of one moment.
-    fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
-        let page = self.look_up(PageRequest { cursor: Some(name.to_owned()), ..PageRequest::status(id) })?;
-        Ok(page.cursor.ok_or(LogError::Internal("the backend has not looked up the cursor"))?)
-    }
-
-    fn look_up(&self, request: PageRequest) -> Result<Page> {
-        // A service reserves memory for the total.
-        let total = PageLimits { records: 1, bytes: 1 };
-        answer_some(&[request], |list| self.read_many(list, total))?.remove(0)
-    }
+/// Returns a cursor and its generation, as of one moment.
+pub(crate) fn cursor_state(
+    backend: &(impl Backend + ?Sized),
+    id: StreamId,
+    name: &str,
+) -> Result<CursorState> {
+    let request = PageRequest { cursor: Some(name.to_owned()), ..PageRequest::status(id) };
+    // A service reserves memory for the total.
+    let total = PageLimits { records: 1, bytes: 1 };
+    let page = answer_some(&[request], |list| backend.read_many(list, total))?.remove(0)?;
+    Ok(page.cursor.ok_or(LogError::Internal("the backend has not looked up the cursor"))?)
 }
-
-impl<B: Backend + ?Sized> Lookups for B {}

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 pub use cache::StatusCache;
 pub(crate) use feed::CachedFeed;
-pub(crate) use lists::{Lookups, answer_all};
 pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
+pub(crate) use lists::{answer_all, cursor_state};
 pub(crate) use local::LocalBackend;
 
 pub use crate::batch::AppendOptions;
@@ -32,7 +32,7 @@ pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 pub use crate::log::metadata::cursors::log_wide_cursor_error;
 use crate::log::stats::CompactReport;
 pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, SaveReport, Saved};
-use crate::outcome::{CollectionInfo, Error, IngestStatus, PendingAppend, Result};
+use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingAppend, Result};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
     Record, Retention, SeqId, StreamId, StreamName,
@@ -184,6 +184,11 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
+    /// Fetches the status of a collection and refreshes its entry in the [`StatusCache`].
+    ///
+    /// Unlike [`read_many`](Self::read_many), this needs no access to the records, and does not queue behind large reads.
+    fn collection(&self, id: StreamId) -> Result<CollectionStatus>;
+
     /// Reads from up to [`MAX_LIST_LEN`] collections, and refreshes their entries in the [`StatusCache`].
     ///
     /// This answers the first request, and in order as many more as fit within `total`, which is not zero. Only the first
@@ -268,7 +273,7 @@ pub trait Backend: Send + Sync {
 
     /// Returns the state of a collection and one of its cursors, without waiting for replication.
     fn peek(&self, id: StreamId, cursor: &str) -> Result<Peek> {
-        let cursor = self.cursor_state(id, cursor)?.cursor.map(|cursor| cursor.log_offset);
+        let cursor = cursor_state(self, id, cursor)?.cursor.map(|cursor| cursor.log_offset);
         let log_offsets = self.collection(id)?.log_offsets;
         let attributes = self.attributes(id)?;
         Ok(Peek { log_offsets, cursor, attributes, history: None })

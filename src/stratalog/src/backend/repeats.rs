@@ -3,7 +3,7 @@
 use std::future;
 use std::time::Duration;
 
-use super::{AppendOptions, Backend, ConditionSupport, Lookups as _, ReadFrom};
+use super::{AppendOptions, Backend, ConditionSupport, ReadFrom};
 use crate::outcome::{Error, PendingAppend, Result};
 use crate::sync::Instant;
 use crate::{Appended, Batch, Condition, Error as LogError, LogOffset, StreamId};

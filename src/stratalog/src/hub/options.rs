@@ -160,7 +160,8 @@ impl SubscribeOptions {
 
     /// Sets the maximum payload size of a batch, which must be at least 1 byte. Defaults to 4 MiB.
     ///
-    /// A record that exceeds the limit is delivered in a batch of its own.
+    /// A record that exceeds the limit is delivered in a batch of its own. From a server, a batch also ends with its
+    /// response, which has at most 4 MiB or 10,000 records.
     #[must_use]
     pub fn max_batch_bytes(mut self, bytes: u64) -> Self {
         self.limits.bytes = bytes;

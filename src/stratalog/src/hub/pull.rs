@@ -14,7 +14,7 @@ use super::{Incarnation, Incident, Interrupt, Reporter, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
-use crate::log::deferred::wake;
+use crate::log::deferred::{check_not_in_waker, wake};
 use crate::log::metadata::claims::Lease;
 use crate::sync::{Condvar, Instant, OrderedMutex};
 
@@ -56,6 +56,8 @@ pub struct Pull {
     wait_error: Option<Error>,
     reader: BatchReader,
     waker: Arc<PullWaker>,
+    /// The timeout of the last read, unless that was zero. It also applies to an acknowledgement.
+    timeout: Option<Duration>,
     /// Whether an interrupt has ended the last read.
     was_interrupted: bool,
     pub(super) cursor: Option<Arc<PullCursor>>,
@@ -94,6 +96,7 @@ impl Pull {
             wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),
             waker: Arc::new(PullWaker::new(state.next_key(), name.clone(), Reporter::new(options.on_report))),
+            timeout: None,
             was_interrupted: false,
             cursor: cursor.map(Arc::new),
             _lease: lease,
@@ -107,10 +110,12 @@ impl Pull {
     ///
     /// The batch is empty if the timeout elapsed or the range is exhausted. Use
     /// [`is_finished`](Pull::is_finished) to distinguish the two. The timeout does not apply to a
-    /// [sync](crate::SubscribeOptions::allow_unsynced) of the batch. A server that does not answer can exceed it by three
-    /// seconds. A timeout of zero fetches the records that exist, within the client's deadline.
+    /// [sync](crate::SubscribeOptions::allow_unsynced) of the batch.
     ///
     /// If there is no batch to return, this first saves the [acknowledged](Self::acknowledge) position.
+    ///
+    /// If a server has not answered three seconds after the timeout, this logs that and returns an empty batch, and the
+    /// next call tries again. A timeout of zero instead fetches the records that exist, within the client's deadline.
     ///
     /// # Errors
     /// Returns [`Error::Closed`] if the log is closed. A read error, such as
@@ -121,10 +126,11 @@ impl Pull {
     /// also return the errors of [`acknowledge`](Self::acknowledge).
     pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<Record>> {
         let timeout = timeout.into();
+        self.timeout = timeout.filter(|timeout| !timeout.is_zero());
         if timeout == Some(Duration::ZERO) {
             return self.read_or_save().map(Option::unwrap_or_default);
         }
-        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let deadline = self.deadline();
         let late = Interrupt::soon_after(deadline);
         let result = self.interruptibly(&late, |pull| pull.wait_for_batch(deadline));
         if self.was_interrupted {
@@ -140,6 +146,9 @@ impl Pull {
     ///
     /// It covers **all** earlier batches. If you cannot process one, retry it or stop, instead of going on to the next.
     ///
+    /// This waits for a server as long as the last `next_batch` would have, so that a loop with a timeout can stop in an
+    /// outage. A save that takes longer is logged and left to a later call, or fails if the range is finished.
+    ///
     /// # Errors
     ///
     /// * [`Error::Invalid`] if the consumer did not start from a cursor, or [`Error::ReadOnly`] if it cannot write.
@@ -152,7 +161,19 @@ impl Pull {
 
     pub(crate) fn acknowledge_through(&mut self, position: SeqId) -> Result<()> {
         let cursor = PullCursor::require(self.cursor.as_ref())?;
-        if cursor.acknowledge(position, self.is_caught_up || self.finished) { cursor.save() } else { Ok(()) }
+        if !cursor.acknowledge(position, self.is_caught_up || self.finished) {
+            return Ok(());
+        }
+        let Some(deadline) = self.deadline() else { return cursor.save() };
+        let late = Interrupt::soon_after(Some(deadline));
+        match late.scope(|| cursor.save()) {
+            // At the end of the range, the caller may make no further call.
+            Err(error) if late.explains(&error) && !self.finished => {
+                self.waker.report_outage(&format!("the cursor is not saved yet: {error}"));
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Saves the [acknowledged](Self::acknowledge) position now, so that a stop repeats no acknowledged batch.
@@ -229,11 +250,16 @@ impl Pull {
         Ok(Vec::new())
     }
 
+    fn deadline(&self) -> Option<Instant> {
+        Instant::now().checked_add(self.timeout?)
+    }
+
     fn wait_for_batch(&mut self, deadline: Option<Instant>) -> Result<Vec<Record>> {
         loop {
             if let Some(batch) = self.read_or_save()? {
                 return Ok(batch);
             }
+            check_not_in_waker()?;
             if self.prepare_wait()? && !self.waker.wait(deadline) {
                 return Ok(Vec::new());
             }

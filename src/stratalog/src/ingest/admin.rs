@@ -5,8 +5,8 @@ use std::sync::Weak;
 
 use super::{CollectionInfo, Ingest, OperationRecord, PendingAppend, Result};
 use crate::backend::{
-    Attributes, CollectionStart, CursorState, CursorUpdate, Lookups as _, Page, PageLimits, PageRequest,
-    Peek, ReadFrom, Save, Saved, answer_all,
+    Attributes, CollectionStart, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Peek, ReadFrom,
+    Save, Saved, answer_all,
 };
 use crate::log::CommitObserver;
 use crate::log::metadata::cursors::check_cursor_name;
@@ -230,7 +230,7 @@ impl IngestAdmin<'_> {
 
     /// Returns a cursor and its generation, for [`update_cursor`](Self::update_cursor).
     pub fn cursor_state(&self, collection: StreamId, name: &str) -> Result<CursorState> {
-        self.0.backend()?.cursor_state(collection, name)
+        crate::backend::cursor_state(self.0.backend()?, collection, name)
     }
 
     /// Durably changes a cursor, provided that it still has `generation`. Returns its new state, except that

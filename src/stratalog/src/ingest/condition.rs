@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::{Error, RecordView, Result};
-use crate::backend::{AppendOptions, Backend, ConditionSupport, Lookups as _, ReadFrom};
+use crate::backend::{AppendOptions, Backend, ConditionSupport, ReadFrom};
 use crate::log::cancellation::Cancellation;
 use crate::sync::Instant;
 use crate::{Condition, Error as LogError, LogOffset, StreamId};

@@ -1,7 +1,7 @@
 //! The handle to a collection's cursor.
 
 use super::{Collection, LogRecords, Result};
-use crate::backend::{Lookups as _, Peek};
+use crate::backend::Peek;
 use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
 use crate::{Cursor, SeqId};
 
@@ -24,7 +24,8 @@ impl CollectionCursor {
 
     /// Returns the cursor's position, or `None` if it does not exist.
     pub fn get(&self) -> Result<Option<Cursor>> {
-        Ok(self.collection.ingest.backend()?.cursor_state(self.collection.id(), &self.name)?.cursor)
+        Ok(crate::backend::cursor_state(self.collection.ingest.backend()?, self.collection.id(), &self.name)?
+            .cursor)
     }
 
     /// Returns the position from which a consumer must resume. A missing cursor is created at the purge

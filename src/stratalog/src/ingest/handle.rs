@@ -12,7 +12,7 @@ use super::{
     Collection, CollectionInfo, Consume, Consumer, Error, IngestOptions, IngestStatus, LogRecord,
     OperationRecord, Operations, PendingAppend, Producer, Result, Subscriptions,
 };
-use crate::backend::{Backend, CachedFeed, LocalBackend, Lookups as _, StatusCache};
+use crate::backend::{Backend, CachedFeed, LocalBackend, StatusCache};
 use crate::hub::{Feed, SharedHub};
 use crate::log::SnapshotReport;
 use crate::log::stats::CompactReport;

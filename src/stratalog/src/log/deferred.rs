@@ -118,7 +118,8 @@ pub fn check_not_in_waker() -> Result<()> {
 
 #[cold]
 fn waker_error() -> Error {
-    let message = "a waker cannot write to the log, close it or wait for a server; schedule the task instead of running it";
+    let message =
+        "a waker cannot write to the log, close it or wait for it; schedule the task instead of running it";
     Error::Invalid(message.to_owned())
 }
 

@@ -130,14 +130,17 @@ fn file_can_be_compacted_or_freed_between_two_parts() {
 fn file_that_is_recycled_between_two_parts_is_not_corrupt() {
     let storage = MemoryStorage::new();
     let log = open(&options().recycle(false), &storage);
-    append_large(&log, 0);
+    let recycled = append_large(&log, 0);
     let file = storage.open(&segment_names(&storage).pop().unwrap(), Access::Write).unwrap();
     let last = append_large(&log, 400);
     // Each reader has its own follower, which has yet to learn of the purge.
     let [of_log, _] = started_readers(&open_follower(&options(), &storage));
     let [_, of_stream] = started_readers(&open_follower(&options(), &storage));
+    let follower = open_follower(&options(), &storage);
+    follower.record(recycled).unwrap();
     log.stream(stream(1)).purge(last).unwrap();
     log.close().unwrap();
     file.write_at(&vec![7; 600_000], 0).unwrap();
     [of_log, of_stream].into_iter().for_each(assert_correct_or_purged);
+    assert!(matches!(follower.record(recycled), Err(Error::Gone { .. })));
 }

@@ -217,6 +217,7 @@ pub(super) fn submit_in_waker_returns(ingest: &Client) -> TestResult {
 
 pub(super) fn waker_gets_an_error_instead_of_waiting(ingest: &Client) -> TestResult {
     let last = ingest.submit_embedding(collection(2), &record(0))?;
+    let mut pull = ingest.collection(collection(2)).pull(last)?;
     let results = run_in_waker(ingest, move |ingest| {
         let target = ingest.collection(collection(2));
         // Whether these have to wait depends on the backend.
@@ -227,6 +228,7 @@ pub(super) fn waker_gets_an_error_instead_of_waiting(ingest: &Client) -> TestRes
             target.cursor("c").advance(last).map(drop),
             target.set_attribute("key", "value"),
             target.delete(),
+            pull.next_batch(None).map(drop),
         ]
     })?;
     for result in results {

@@ -20,6 +20,7 @@ from ..errors import Error
 from .commands import repair, status, transfer
 from .messages import Formatter
 from .server import command as server
+from .store.descriptors import fill_standard_descriptors
 from .store.tasks import Task
 
 
@@ -28,6 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     That is 0, 1 on failure, 2 for a usage error, 3 if an import or export is incomplete, or 130 on Ctrl-C.
     """
+    fill_standard_descriptors()
     parser = _parser()
     options, unknown = parser.parse_known_args(arguments)
     if unknown:

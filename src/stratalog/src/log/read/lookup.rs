@@ -15,7 +15,12 @@ use crate::segment::{OpenSegment, Segment, View, by_time, search_first};
 
 /// Implements [`Log::record`](crate::Log::record).
 pub(crate) fn read_record(source: &RecordSource, seq_id: SeqId) -> Result<Option<Record>> {
-    locate_seq_id(source, seq_id)?.map(Located::read).transpose()
+    let read = || locate_seq_id(source, seq_id)?.map(Located::read).transpose();
+    match read() {
+        // A writer on another machine may have freed and recycled the file.
+        Err(Error::Corrupt(_)) if source.is_read_only() && source.refresh().is_ok() => read(),
+        result => result,
+    }
 }
 
 /// Like [`read_record`], but only finds the record.

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...errors import LockedError
-from .descriptors import write_text
+from .descriptors import open_descriptor, write_text
 from .directory import Directory
 from .locks import POLL_SECONDS
 
@@ -85,7 +85,7 @@ def locked(directory: Directory, timeout: float) -> Iterator[int]:
     path = directory.path
     path.mkdir(parents=True, exist_ok=True)
     started = time.monotonic()
-    descriptor = os.open(path, os.O_RDONLY)
+    descriptor = open_descriptor(path, os.O_RDONLY)
     _LOCKS[descriptor] = directory.log
     try:
         while not _try_lock(descriptor):
@@ -106,7 +106,7 @@ def locked(directory: Directory, timeout: float) -> Iterator[int]:
 
 def current_owner(directory: Directory) -> OwnerInfo | None:
     """Describe the owner, or return ``None`` if the directory is not locked."""
-    descriptor = os.open(directory.path, os.O_RDONLY)
+    descriptor = open_descriptor(directory.path, os.O_RDONLY)
     try:
         return None if _try_lock(descriptor) else OwnerInfo.read(directory)
     finally:
