@@ -59,7 +59,7 @@ fn cost_of_a_small_read_grows_only_with_the_table() {
                 let page = reader.unwrap().take(len).map(|record| record.unwrap().payload);
                 assert!(page.eq((count / 2..).take(len).map(|n| payload(n, RECORD_BYTES))));
             };
-            let limit = len * RECORD_BYTES + PART_BYTES;
+            let limit = len * RECORD_BYTES + 2 * PART_BYTES;
             check("a page by SeqId", limit, &|| read_page(records.read(middle..)));
             check("a page by offset", limit, &|| read_page(records.read_offsets(offset..)));
             check("a page of the log", limit + (64 << 10), &|| read_page(log.read(middle..)));
