@@ -181,10 +181,15 @@ def test_sys_exit_stops_subscription_and_diverts_nothing(ingest: Ingest) -> None
     assert (subscription.status.failures, notes.cursor("c").backlog(), diverted.getvalue()) == (1, 1, "")
 
 
-def follow(notes: Collection, *arguments: Any, **options: Any) -> list[str]:
+def follow(notes: Collection, start: Any = None, end: int | None = None, **options: Any) -> list[str]:
     async def collect() -> list[str]:
-        async with notes.follow(*arguments, **options) as batches:
-            return [id async for records in batches for id in records.ids]
+        seen = []
+        async with notes.follow(start, end, **options) as batches:
+            async for records in batches:
+                seen += records.ids
+                if isinstance(start, str) and options.get("advance_cursor") is not False:
+                    batches.acknowledge(records)
+        return seen
 
     return asyncio.run(collect())
 
@@ -337,6 +342,15 @@ def test_position_as_text_is_not_taken_for_a_cursor(start: str) -> None:
                 call()
         assert notes.cursors() == []
         assert follow(notes, "v2", last) == ["a"]
+
+
+@pytest.mark.parametrize("start", [" ", "\n", "\t\r\n"])
+def test_blank_start_is_not_taken_for_a_cursor(start: str) -> None:
+    with Ingest.ephemeral() as ingest:
+        notes = ingest.collection("notes")
+        with pytest.raises(errors.InvalidArgumentError, match="not blank"):
+            notes.subscribe(len, start)
+        assert notes.cursors() == []
 
 
 def test_wait_without_a_timeout_ends_with_the_deadline(tmp_path: Path) -> None:

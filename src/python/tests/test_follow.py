@@ -1,6 +1,7 @@
 """How ``follow`` advances its cursor, and what each way of stopping repeats."""
 
 import asyncio
+import logging
 import os
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from typing import Any
 
 import pytest
 from stratalog import Collection, Ingest, Records, connect, errors
+from stratalog._follow import Follower
 
 from .conftest import TIMEOUT, service_process
 
@@ -27,10 +29,17 @@ def saved(notes: Collection) -> int:
     return notes.cursors()[0].log_offset
 
 
-async def until_unsaved(notes: Collection, batches: AsyncIterator[Records]) -> int:
+async def take(batches: Follower) -> Records:
+    """Return the next batch, and acknowledge it."""
+    records = await anext(batches)
+    batches.acknowledge(records)
+    return records
+
+
+async def until_unsaved(notes: Collection, batches: Follower) -> int:
     """Read until the cursor is behind, and return the log offset of the last acknowledged record."""
-    while (acknowledged := (await anext(batches))[0].log_offset - 1) == saved(notes):
-        pass
+    while (acknowledged := (records := await anext(batches))[0].log_offset - 1) == saved(notes):
+        batches.acknowledge(records)
     return acknowledged
 
 
@@ -64,22 +73,23 @@ def test_iterator_must_be_entered_once() -> None:
 def test_cursor_is_saved_once_for_each_turn() -> None:
     async def positions() -> set[int]:
         async with notes.follow("c", notes.stats().last_seq_id, max_batch_records=1) as batches:
-            return {saved(notes) async for _ in batches}
+            return {saved(notes) for _ in range(300) if await take(batches)}
 
-    notes = filled(Ingest.ephemeral())
+    notes = filled(Ingest.ephemeral(), 300)
     start = time.monotonic()
     assert len(asyncio.run(positions())) <= 1 + (time.monotonic() - start) / 0.1
-    assert saved(notes) == 200
+    assert saved(notes) == 300
 
 
 def test_stop_repeats_only_its_batch(ingest: Ingest) -> None:
     async def consume(stop_at: int, error: type[BaseException] | None) -> None:
         async with notes.follow("c", max_batch_records=1) as batches:
-            async for [record] in batches:
-                if record.log_offset == stop_at and error:
+            async for records in batches:
+                if records[0].log_offset == stop_at and error:
                     raise error
-                if record.log_offset == stop_at:
+                if records[0].log_offset == stop_at:
                     break
+                batches.acknowledge(records)
 
     notes = filled(ingest)
     for stop_at, error in [(4, None), (8, ValueError), (12, KeyboardInterrupt), (16, asyncio.CancelledError)]:
@@ -92,15 +102,13 @@ def test_new_loop_starts_with_the_unfinished_batch(ingest: Ingest) -> None:
     async def main() -> None:
         attempts = 0
         async with notes.follow("c", notes.stats().last_seq_id, max_batch_records=10) as batches:
-            old = aiter(batches)
             while saved_ids[-1:] != ["200"]:
                 with suppress(ConnectionError):
                     async for records in batches:
                         if (attempts := attempts + 1) % 3 == 0:
                             raise ConnectionError
                         saved_ids.extend(records.ids)
-            with pytest.raises(errors.InvalidArgumentError, match="one loop at a time"):
-                await anext(old)
+                        batches.acknowledge(records)
 
     notes = filled(ingest)
     saved_ids: list[str] = []
@@ -108,26 +116,80 @@ def test_new_loop_starts_with_the_unfinished_batch(ingest: Ingest) -> None:
     assert (saved_ids, saved(notes)) == ([str(n) for n in range(1, 201)], 200)
 
 
-def test_anext_acknowledges_only_what_it_has_returned() -> None:
+async def relay(batches: AsyncIterator[Records]) -> AsyncIterator[Records]:
+    async for records in batches:
+        yield records
+
+
+@pytest.mark.parametrize("wrap", [lambda batches: batches, aiter, relay])
+def test_request_for_the_next_batch_does_not_skip_a_failed_one(wrap: Any) -> None:
     async def main(notes: Collection) -> None:
         async with notes.follow("c", max_batch_records=1) as batches:
-            async for _ in batches:
-                break
-            assert (await anext(batches)).ids == (await anext(aiter(batches))).ids == ["1"]
-            with pytest.raises(errors.InvalidArgumentError, match="one loop at a time"):
-                await asyncio.gather(anext(batches), anext(batches))
+            source = wrap(batches)
+            await anext(source)
+            with pytest.raises(errors.InvalidArgumentError, match=r"batches.acknowledge\(records\)"):
+                await anext(source)
+            assert (await anext(aiter(batches))).ids == ["1"]
         assert saved(notes) == 0
 
     asyncio.run(main(filled(Ingest.ephemeral())))
 
 
+def test_acknowledged_batch_is_not_repeated(ingest: Ingest) -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c", max_batch_records=1) as batches:
+            assert [(await take(aiter(batches))).ids for _ in range(2)] == [["1"], ["2"]]
+        async with notes.follow("c", max_batch_records=1) as batches:
+            assert (await take(batches)).ids == ["3"]
+            await batches.aclose()
+            assert saved(notes) == 3
+
+    asyncio.run(main(filled(ingest)))
+
+
+def test_only_the_current_batch_can_be_acknowledged() -> None:
+    async def main(notes: Collection) -> None:
+        plain = notes.follow()
+        foreign = await anext(plain)
+        with pytest.raises(errors.InvalidArgumentError, match="advances no cursor"):
+            plain.acknowledge(foreign)
+        async with notes.follow("c", max_batch_records=2) as batches:
+            old, refusal = await asyncio.gather(anext(batches), anext(batches), return_exceptions=True)
+            assert isinstance(refusal, errors.InvalidArgumentError)
+            current = await anext(aiter(batches))
+            for wrong in (old, foreign, current[0], None):
+                with pytest.raises(errors.InvalidArgumentError, match="one loop at a time"):
+                    batches.acknowledge(wrong)
+        with pytest.raises(errors.InvalidArgumentError, match="has been closed"):
+            batches.acknowledge(current)
+        assert saved(notes) == 0
+
+    asyncio.run(main(filled(Ingest.ephemeral())))
+
+
+@pytest.mark.parametrize("lead", [0, 1])
+def test_second_consumer_of_a_cursor_is_reported(
+    ingest: Ingest, caplog: pytest.LogCaptureFixture, lead: int
+) -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c", max_batch_records=1) as first:
+            await take(first)
+            async with notes.follow("c", max_batch_records=1 + lead) as second:
+                await take(second)
+            assert "two consumers" not in caplog.text
+        assert "two consumers" in caplog.text and saved(notes) == 1 + lead
+
+    asyncio.run(main(filled(ingest)))
+
+
 def test_cancellation_at_any_await_neither_skips_nor_repeats(ingest: Ingest) -> None:
     async def consume() -> None:
         async with notes.follow("c", max_batch_records=1) as batches:
-            async for [record] in batches:
+            async for records in batches:
                 started.set()
                 await asyncio.sleep(0)
-                seen.append(record.log_offset)
+                seen.append(records[0].log_offset)
+                batches.acknowledge(records)
 
     async def main() -> None:
         for steps in range(30):
@@ -148,16 +210,16 @@ def test_cancellation_at_any_await_neither_skips_nor_repeats(ingest: Ingest) -> 
     assert seen
 
 
-def test_batch_is_acknowledged_when_the_next_is_requested(ingest: Ingest) -> None:
+def test_cursor_is_saved_before_the_iterator_waits(ingest: Ingest) -> None:
     async def main(notes: Collection) -> None:
         async with notes.follow("c") as batches:
-            await anext(batches)
+            await take(batches)
             assert saved(notes) == 0
             while saved(notes) < 2:
                 with pytest.raises(TimeoutError):
                     await asyncio.wait_for(anext(batches), 0.01)
             notes.append_columns(["c"])
-            assert ((await anext(batches)).ids, saved(notes)) == (["c"], 2)
+            assert ((await take(batches)).ids, saved(notes)) == (["c"], 2)
             notes.delete()
             notes.append_columns(["d"])
             with pytest.raises(errors.DeletedError, match='"notes" was deleted'):
@@ -170,7 +232,7 @@ def test_batch_is_acknowledged_when_the_next_is_requested(ingest: Ingest) -> Non
 def test_end_of_the_block_ends_a_task_that_is_waiting(ingest: Ingest) -> None:
     async def main(notes: Collection) -> None:
         async with notes.follow("c") as batches:
-            await anext(batches)
+            await take(batches)
             waiting = asyncio.ensure_future(anext(batches, None))
             await asyncio.sleep(0)
         assert (await waiting, saved(notes)) == (None, 200)
@@ -185,9 +247,36 @@ def test_last_save_does_not_undo_a_rollback(ingest: Ingest, caplog: pytest.LogCa
             notes.cursor("c").rollback(0)
         assert saved(notes) == 0 and "was not saved" in caplog.text
         async with notes.follow("c", notes.stats().last_seq_id) as batches:
-            assert sum([len(records) async for records in batches]) == saved(notes) == 200
+            count = 0
+            async for records in batches:
+                count += len(records)
+                batches.acknowledge(records)
+            assert count == saved(notes) == 200
 
     asyncio.run(main(filled(ingest)))
+
+
+def test_logging_handler_can_close_the_log_in_an_outage(tmp_path: Path) -> None:
+    class Closer(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            ingest.close()
+            messages.append(record.getMessage())
+
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c") as batches:
+            await take(batches)
+            with frozen(server):
+                await batches.aclose()
+
+    messages: list[str] = []
+    logger = logging.getLogger("stratalog")
+    logger.addHandler(handler := Closer())
+    try:
+        with service_process(tmp_path) as (address, server), connect(address, deadline=None) as ingest:
+            asyncio.run(main(filled(ingest)))
+    finally:
+        logger.removeHandler(handler)
+    assert any("was not saved" in message for message in messages)
 
 
 def test_ctrl_c_saves_the_cursor(tmp_path: Path) -> None:
@@ -199,6 +288,7 @@ def test_ctrl_c_saves_the_cursor(tmp_path: Path) -> None:
                     if records.ids == ["5"]:
                         signal.raise_signal(signal.SIGINT)
                         await asyncio.sleep(60)
+                    batches.acknowledge(records)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         with stratalog.Ingest(".") as ingest:
             asyncio.run(main(ingest.collection("notes")))
@@ -211,11 +301,12 @@ def test_ctrl_c_saves_the_cursor(tmp_path: Path) -> None:
 
 
 def test_iterators_stop_together_in_an_outage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    count = 40  # This is over twice the number of threads for reads.
+    count = 140  # This is far more than the number of threads for reads.
 
     async def consume(notes: Collection) -> None:
         async with notes.follow("c") as batches:
-            async for _ in batches:
+            async for records in batches:
+                batches.acknowledge(records)
                 await barrier.wait()
                 await barrier.wait()
 

@@ -37,7 +37,19 @@ class Follower(AsyncIterator[_native.Records]):
         await self.aclose()
 
     async def __anext__(self) -> _native.Records:
-        return await self._next(None)
+        async with self._lock:
+            return await self._next(None)
+
+    def acknowledge(self, records: _native.Records) -> None:
+        """Mark ``records``, the batch that was returned last, as processed, so that the cursor may pass it.
+
+        This does not block. The cursor is saved while you await a later batch, or at the end of the block.
+
+        Raises:
+            InvalidArgumentError: The iterator advances no cursor or has been closed, or ``records`` is not the
+                last batch of the current loop.
+        """
+        raise InvalidArgumentError("this iterator advances no cursor, so it has nothing to acknowledge")
 
     async def aclose(self) -> None:
         """End the iteration, as leaving ``async with`` does."""
@@ -45,11 +57,10 @@ class Follower(AsyncIterator[_native.Records]):
             await _finish(pull.stop(None), lambda _: None)
 
     async def _next(self, consumed: int | None) -> _native.Records:
-        async with self._lock:
-            if self._open_pull is None:
-                raise StopAsyncIteration
-            self._pull = self._pull or await self._resume(self._open_pull)
-            records: _native.Records = await self._resume(partial(self._pull.next, consumed))
+        if self._open_pull is None:
+            raise StopAsyncIteration
+        self._pull = self._pull or await self._resume(self._open_pull)
+        records: _native.Records = await self._resume(partial(self._pull.next, consumed))
         if not records:
             raise StopAsyncIteration
         return records
@@ -86,19 +97,20 @@ class Follower(AsyncIterator[_native.Records]):
 
 
 class CursorFollower(Follower):
-    """An iterator that advances a cursor past a batch when its loop asks for the next one."""
+    """An iterator that advances a cursor past the batches that its owner has acknowledged.
+
+    A request for the next batch cannot serve as the acknowledgement, because it can also come from a loop that
+    has caught an error, or from a wrapper that reads ahead.
+    """
 
     def __init__(self, open_pull: Callable[[], _native.Pending], collection: object, cursor: str) -> None:
         super().__init__(open_pull)
         self._collection = collection
         self._cursor = cursor
         self._is_entered = False
-        self._loops = 0
-        self._direct_loop = 0
-        """The number of the loop that the calls of ``anext`` on this object form."""
-        self._consumed = 0
-        self._returned = 0
-        """The SeqId through which the current loop has received the records."""
+        self._acknowledged = 0
+        self._batch: _native.Records | None = None
+        """The last batch of the current loop."""
 
     async def __aenter__(self) -> Self:
         if self._is_entered or self._open_pull is None:
@@ -110,70 +122,57 @@ class CursorFollower(Follower):
         self._is_entered = False
         await self.aclose()
 
-    def __aiter__(self) -> AsyncIterator[_native.Records]:
-        return _Loop(self, self._start_loop())
+    def __aiter__(self) -> Self:
+        # The reader returns a batch again until it has been acknowledged.
+        self._batch = None
+        return self
 
     async def __anext__(self) -> _native.Records:
-        if self._direct_loop != self._loops:
-            self._direct_loop = self._start_loop()
-        return await self._next_in_loop(self._direct_loop)
+        if not self._is_entered:
+            raise self._usage_error(
+                "an iterator that advances a cursor works only inside a block, whose end saves the cursor"
+            )
+        async with self._lock:
+            if self._batch is not None and self._batch[-1].seq_id > self._acknowledged:
+                raise self._usage_error(
+                    "the previous batch has not been acknowledged; if it failed, process it again or start a "
+                    "new `async for`, which repeats it. Acknowledge each batch once it has been processed"
+                )
+            self._batch = await self._next(self._acknowledged)
+            return self._batch
+
+    def acknowledge(self, records: _native.Records) -> None:
+        if self._open_pull is None:
+            raise self._usage_error("this iterator has been closed; acknowledge each batch inside the block")
+        if self._batch is None or records is not self._batch:
+            raise self._usage_error(
+                "this is not the last batch of the current loop; pass the whole batch, and use one loop at a time"
+            )
+        self._acknowledged = records[-1].seq_id
 
     async def aclose(self) -> None:
         """End the iteration and save the cursor. A save that fails or takes three seconds is logged."""
+        self._batch = None
         if pull := self._end():
-            await _finish(pull.stop(self._consumed), self._report_unsaved)
+            await _finish(pull.stop(self._acknowledged), self._report_unsaved)
 
-    def _start_loop(self) -> int:
-        self._loops += 1
-        self._returned = self._consumed
-        return self._loops
-
-    async def _next_in_loop(self, loop: int) -> _native.Records:
-        if not self._is_entered:
-            raise InvalidArgumentError(
-                "an iterator that advances a cursor works only inside a block, whose end saves the cursor:\n"
-                f"    async with collection.follow({self._cursor!r}) as batches:\n"
-                "        async for records in batches:\n"
-                "            ..."
-            )
-        if loop != self._loops:
-            raise _shared_error()
-        self._consumed = consumed = self._returned
-        records = await self._next(consumed)
-        if loop != self._loops or consumed != self._returned:
-            raise _shared_error()
-        self._returned = records[-1].seq_id
-        return records
+    def _usage_error(self, message: str) -> InvalidArgumentError:
+        return InvalidArgumentError(
+            f"{message}:\n"
+            f"    async with collection.follow({self._cursor!r}) as batches:\n"
+            "        async for records in batches:\n"
+            "            ...\n"
+            "            batches.acknowledge(records)"
+        )
 
     def _report_unsaved(self, reason: object) -> None:
         logger.warning(
             "cursor %r of collection %s was not saved at SeqId %d: %s",
             self._cursor,
             self._collection,
-            self._consumed,
+            self._acknowledged,
             reason,
         )
-
-
-class _Loop(AsyncIterator[_native.Records]):
-    """One ``async for`` over a ``CursorFollower``."""
-
-    def __init__(self, follower: CursorFollower, number: int) -> None:
-        self._follower = follower
-        self._number = number
-
-    def __aiter__(self) -> AsyncIterator[_native.Records]:
-        return aiter(self._follower)
-
-    async def __anext__(self) -> _native.Records:
-        return await self._follower._next_in_loop(self._number)
-
-
-def _shared_error() -> InvalidArgumentError:
-    return InvalidArgumentError(
-        "another loop or task has taken this iterator over; use one loop at a time, because asking for a batch "
-        "acknowledges all earlier ones"
-    )
 
 
 async def _finish(stop: _native.Pending, report: Callable[[object], None]) -> None:

@@ -303,10 +303,10 @@ class Collection(BaseStream):
             async with collection.follow("indexer") as batches:
                 async for records in batches:
                     await index(records)
+                    batches.acknowledge(records)
 
-        Asking for the next batch acknowledges the previous one. A batch at which you leave the loop is therefore
-        delivered again, also by a new ``async for`` over ``batches``. With ``anext``, begin each loop with
-        ``aiter(batches)``, because the iterator cannot otherwise tell that you have left one.
+        The cursor passes only acknowledged batches. Any other batch is delivered again, to the next consumer or
+        to a new ``async for`` over ``batches``.
 
         The cursor is saved when the iterator has caught up, about every 100 ms while it is behind, and at the
         end of the block. That last save takes at most three seconds, and its failure is logged.
@@ -315,6 +315,7 @@ class Collection(BaseStream):
         that advances no cursor needs no block, and returns each batch only once.
 
         Raises:
+            InvalidArgumentError: A loop asks for a batch before it has acknowledged the previous one.
             CursorResetError: A save has found the cursor rolled back or removed. Call ``follow`` again.
             DeletedError: ``start`` is a cursor, and the collection was deleted.
             DecodeError: The next record is not an operation record. If you continue to iterate, it is skipped.

@@ -29,7 +29,8 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 ///
 /// The stream ends after the [last record of its range](crate::PullOptions::end) or after yielding an error,
 /// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its log is closed.
-/// To resume after an outage, create a new stream that starts from the same cursor, or at [`seq_id`](Self::seq_id).
+/// To resume after an outage, create a new stream that starts from the same cursor. A stream without a cursor can
+/// resume at [`seq_id`](Self::seq_id).
 ///
 /// If it starts from a cursor, [`acknowledge`](Self::acknowledge) each batch once you have processed it, and
 /// [`save`](Self::save) before you stop.
@@ -72,7 +73,8 @@ impl BatchStream {
 
     /// Marks the batches yielded so far as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
     ///
-    /// If the future is dropped after its first poll, the batches stay acknowledged, and a later call saves them.
+    /// Unlike that call, this has no timeout other than the client's deadline. To stop in an outage, drop the future. After
+    /// its first poll, the batches stay acknowledged, and a later call saves them.
     ///
     /// # Errors
     /// Returns the errors of [`Pull::acknowledge`].
@@ -156,7 +158,7 @@ async fn next_batch(mut pull: Pull, calls: Arc<Calls>) -> Result<(Pull, Vec<Reco
             Some(batch) => (pull, batch),
             None => calls.read(pull).await?,
         };
-        if !batch.is_empty() || pull.is_done() {
+        if !batch.is_empty() || pull.is_finished_and_saved() {
             return Ok((pull, batch));
         }
         pull.readable().await;

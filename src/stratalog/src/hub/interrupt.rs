@@ -41,7 +41,7 @@ impl Interrupt {
     }
 
     /// Returns whether `error` may be that of a request which this interrupt has ended.
-    pub(crate) fn explains(&self, error: &Error) -> bool {
+    pub(crate) fn may_have_caused(&self, error: &Error) -> bool {
         error.is_unavailable() && self.is_raised()
     }
 

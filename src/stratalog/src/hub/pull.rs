@@ -9,8 +9,9 @@ use std::{fmt, mem};
 use super::options::{BatchLimits, PullOptions, Start};
 use super::pull_cursor::PullCursor;
 use super::reader::{BatchReader, Records};
+use super::reports::PullReporter;
 use super::state::SharedHub;
-use super::{Incarnation, Incident, Interrupt, Reporter, lock_order};
+use super::{Incarnation, Interrupt, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
@@ -24,6 +25,7 @@ use crate::sync::{Condvar, Instant, OrderedMutex};
 ///
 /// If it starts from a cursor, [`acknowledge`](Self::acknowledge) each batch once you have processed it, and
 /// [`save`](Self::save) before you stop. The cursor is saved only inside these calls and `next_batch`, and not on drop.
+/// Give each consumer its own cursor. A save logs a warning if it finds that someone else has advanced the cursor.
 ///
 /// # Examples
 ///
@@ -75,6 +77,8 @@ impl Pull {
         let (start, lease) = state
             .prepare_start(stream, &options.start, None, allow_unsynced)
             .map_err(|error| error.named(name))?;
+        let key = state.next_key();
+        let reporter = Arc::new(PullReporter::new(key, name.clone(), options.on_report));
         let cursor = match (&options.start, lease.as_deref()) {
             (Start::Cursor(cursor), Some(&generation)) => Some(PullCursor::new(
                 state.clone(),
@@ -83,6 +87,7 @@ impl Pull {
                 generation,
                 incarnation,
                 start,
+                Arc::clone(&reporter),
             )),
             _ => None,
         };
@@ -95,7 +100,7 @@ impl Pull {
             is_caught_up: false,
             wait_error: None,
             reader: BatchReader::new(stream, start, end, allow_unsynced),
-            waker: Arc::new(PullWaker::new(state.next_key(), name.clone(), Reporter::new(options.on_report))),
+            waker: Arc::new(PullWaker::new(key, reporter)),
             timeout: None,
             was_interrupted: false,
             cursor: cursor.map(Arc::new),
@@ -168,7 +173,7 @@ impl Pull {
         let late = Interrupt::soon_after(Some(deadline));
         match late.scope(|| cursor.save()) {
             // At the end of the range, the caller may make no further call.
-            Err(error) if late.explains(&error) && !self.finished => {
+            Err(error) if late.may_have_caused(&error) && !self.finished => {
                 self.waker.report_outage(&format!("the cursor is not saved yet: {error}"));
                 Ok(())
             }
@@ -231,7 +236,7 @@ impl Pull {
 
     /// Returns whether there is nothing left to read or save.
     #[cfg(feature = "async")]
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn is_finished_and_saved(&self) -> bool {
         self.finished && self.cursor.as_deref().and_then(PullCursor::unsaved).is_none()
     }
 
@@ -242,7 +247,7 @@ impl Pull {
         read: impl FnOnce(&mut Self) -> Result<Vec<Record>>,
     ) -> Result<Vec<Record>> {
         let result = interrupt.scope(|| read(self));
-        self.was_interrupted = result.as_ref().is_err_and(|error| interrupt.explains(error));
+        self.was_interrupted = result.as_ref().is_err_and(|error| interrupt.may_have_caused(error));
         if !self.was_interrupted {
             return result;
         }
@@ -386,8 +391,7 @@ impl Drop for Registration<'_> {
 /// Wakes the thread or async task that is waiting on a [`Pull`].
 pub(super) struct PullWaker {
     pub(super) key: u64,
-    stream: StreamName,
-    reporter: Reporter,
+    reporter: Arc<PullReporter>,
     state: OrderedMutex<WakerState>,
     woken: Condvar,
 }
@@ -399,14 +403,14 @@ struct WakerState {
 }
 
 impl PullWaker {
-    fn new(key: u64, stream: StreamName, reporter: Reporter) -> Self {
+    fn new(key: u64, reporter: Arc<PullReporter>) -> Self {
         let state = OrderedMutex::new(lock_order::WAKER, WakerState::default());
-        PullWaker { key, stream, reporter, state, woken: Condvar::new() }
+        PullWaker { key, reporter, state, woken: Condvar::new() }
     }
 
     /// Reports that the backend cannot learn of new records, so that no wakeup will come.
     pub(super) fn report_outage(&self, error: &str) {
-        self.reporter.report(Incident::LogFailure, &format!("pull-{}", self.key).into(), &self.stream, error);
+        self.reporter.report_outage(error);
     }
 
     pub(super) fn wake(&self) {
@@ -461,7 +465,7 @@ mod tests {
 
     #[test]
     fn wakeup_before_wait_is_not_lost() {
-        let waker = PullWaker::new(1, "orders".into(), Reporter::default());
+        let waker = PullWaker::new(1, Arc::new(PullReporter::new(1, "orders".into(), None)));
         waker.reset();
         waker.wake();
         assert!(!waker.register(Waker::noop()));

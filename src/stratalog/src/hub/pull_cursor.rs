@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::reports::PullReporter;
 use super::state::SharedHub;
 use super::{Incarnation, MAX_TURN, lock_order};
 use crate::error::{Error, Result};
@@ -21,12 +22,36 @@ pub(super) struct PullCursor {
     /// A deletion of the stream removes the cursor.
     pub(super) incarnation: Incarnation,
     progress: OrderedMutex<Progress>,
+    reporter: Arc<PullReporter>,
 }
 
 struct Progress {
     acknowledged: SeqId,
     saved: SeqId,
     turn_start: Instant,
+    /// The position of the last save that has started, and how many saves have had that position.
+    attempts: (SeqId, u64),
+}
+
+impl Progress {
+    fn unsaved(&self) -> Option<SeqId> {
+        (self.acknowledged > self.saved).then_some(self.acknowledged)
+    }
+
+    /// Returns the position to save, if any.
+    fn start_save(&mut self) -> Option<SeqId> {
+        let seq_id = self.unsaved()?;
+        let (previous, count) = self.attempts;
+        self.attempts = (seq_id, if previous == seq_id { count + 1 } else { 1 });
+        Some(seq_id)
+    }
+
+    /// Starts a new turn. Returns whether this was the only save that could have moved the cursor as far as `seq_id`.
+    fn finish_save(&mut self, seq_id: SeqId) -> bool {
+        self.saved = self.saved.max(seq_id);
+        self.turn_start = Instant::now();
+        self.attempts == (seq_id, 1)
+    }
 }
 
 impl PullCursor {
@@ -37,10 +62,12 @@ impl PullCursor {
         generation: u64,
         incarnation: Incarnation,
         start: SeqId,
+        reporter: Arc<PullReporter>,
     ) -> Self {
-        let progress = Progress { acknowledged: start, saved: start, turn_start: Instant::now() };
+        let progress =
+            Progress { acknowledged: start, saved: start, turn_start: Instant::now(), attempts: (start, 0) };
         let progress = OrderedMutex::new(lock_order::PROGRESS, progress);
-        PullCursor { hub, stream, name, generation, incarnation, progress }
+        PullCursor { hub, stream, name, generation, incarnation, progress, reporter }
     }
 
     /// Returns a consumer's cursor, or fails if it has none that it can save.
@@ -64,24 +91,25 @@ impl PullCursor {
 
     /// Returns the acknowledged position, unless it has been saved. Non-blocking.
     pub(super) fn unsaved(&self) -> Option<SeqId> {
-        let progress = self.progress.lock();
-        (progress.acknowledged > progress.saved).then_some(progress.acknowledged)
+        self.progress.lock().unsaved()
     }
 
     /// Stores the acknowledged position, unless it has been saved, and starts a new turn.
     pub(super) fn save(&self) -> Result<()> {
         self.hub.feed.check_process()?;
-        let Some(seq_id) = self.unsaved() else { return Ok(()) };
+        let Some(seq_id) = self.progress.lock().start_save() else { return Ok(()) };
         let feed = self.hub.feed.as_ref();
         let advance = Advance { cursor: self.name.clone(), seq_id, generation: self.generation };
-        match feed.save(Save { stream: self.stream.id(), advance: Some(advance), purge: false }) {
-            // Another save has advanced the cursor further.
-            Ok(_) | Err(Error::CursorDirection { .. }) => {}
+        let save = Save { stream: self.stream.id(), advance: Some(advance), purge: false };
+        let is_overtaken = match feed.save(save) {
+            Ok(report) => report.is_repeated,
+            Err(Error::CursorDirection { .. }) => true,
             Err(error) => return Err(self.incarnation.explain(feed, error).named(&self.stream)),
+        };
+        let was_only_attempt = self.progress.lock().finish_save(seq_id);
+        if is_overtaken && was_only_attempt {
+            self.reporter.report_overlap(&self.name);
         }
-        let mut progress = self.progress.lock();
-        progress.saved = progress.saved.max(seq_id);
-        progress.turn_start = Instant::now();
         Ok(())
     }
 }

@@ -47,7 +47,8 @@ enum BatchEnd {
     Current,
     /// The batch ended with a page from a server, although more records were committed.
     Page,
-    Elsewhere,
+    /// The batch reached a limit or an error, or none has been read.
+    Other,
 }
 
 /// Reads a range of a stream in batches, opening the underlying reader on demand.
@@ -94,7 +95,7 @@ impl BatchReader {
             error: None,
             has_failed: false,
             shared: None,
-            batch_end: BatchEnd::Elsewhere,
+            batch_end: BatchEnd::Other,
             cursor: None,
         }
     }
@@ -239,7 +240,7 @@ impl BatchReader {
         horizon: SeqId,
         records: &mut Vec<Record>,
     ) -> Result<()> {
-        self.batch_end = BatchEnd::Elsewhere;
+        self.batch_end = BatchEnd::Other;
         let committed = feed.committed(self.stream);
         let mut bytes = 0;
         while records.len() < limits.records {

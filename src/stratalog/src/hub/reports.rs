@@ -100,6 +100,15 @@ impl Reporter {
         Reporter { hook, ..Reporter::default() }
     }
 
+    /// Reports that `cursor` has reached a position that this consumer has not saved.
+    pub(super) fn report_overlap(&self, id: &SubscriptionId, stream: &StreamName, cursor: &str) {
+        let message = format!(
+            "cursor {cursor:?} was advanced by someone else, or by a request whose response was lost; if two \
+             consumers are using it, stop one, because records can arrive twice and out of order"
+        );
+        self.report(Incident::Overlap, id, stream, &message);
+    }
+
     /// Counts an incident, and logs it if the limit allows. The caller must not hold a lock.
     pub(crate) fn report(&self, incident: Incident, id: &SubscriptionId, stream: &StreamName, error: &str) {
         let (limit, count): (_, fn(u64)) = match incident {
@@ -121,6 +130,27 @@ impl Reporter {
         if let Some(hook) = self.hook {
             hook(incident, id, stream, &error);
         }
+    }
+}
+
+/// Reports the incidents of a pull consumer.
+pub(super) struct PullReporter {
+    id: SubscriptionId,
+    stream: StreamName,
+    reporter: Reporter,
+}
+
+impl PullReporter {
+    pub(super) fn new(key: u64, stream: StreamName, hook: Option<ReportHook>) -> Self {
+        PullReporter { id: format!("pull-{key}").into(), stream, reporter: Reporter::new(hook) }
+    }
+
+    pub(super) fn report_outage(&self, error: &str) {
+        self.reporter.report(Incident::LogFailure, &self.id, &self.stream, error);
+    }
+
+    pub(super) fn report_overlap(&self, cursor: &str) {
+        self.reporter.report_overlap(&self.id, &self.stream, cursor);
     }
 }
 

@@ -522,11 +522,7 @@ impl Subscription {
     /// Reports that the cursor has reached a position that this subscription has not saved.
     pub(super) fn report_overlap(&self) {
         if let Some(name) = self.cursor() {
-            let message = format!(
-                "cursor {name:?} was advanced by someone else, or by a request whose response was lost; if two \
-                 consumers are using it, stop one, because records can arrive twice and out of order"
-            );
-            self.reporter.report(Incident::Overlap, &self.id, &self.name, &message);
+            self.reporter.report_overlap(&self.id, &self.name, name);
         }
     }
 

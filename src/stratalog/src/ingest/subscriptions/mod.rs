@@ -137,7 +137,7 @@ impl Subscriptions {
         loop {
             // This also brings a remote collection's deletions up to date.
             let status = match late.scope(|| ingest.collection(&collection).stats()) {
-                Err(error) if late.explains(&error.clone().into()) => {
+                Err(error) if late.may_have_caused(&error.clone().into()) => {
                     return Err(LogError::TimedOut { stream: collection, seq_id }.into());
                 }
                 result => result?,
