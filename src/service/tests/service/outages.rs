@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use stratalog::ingest::{Error, Ingest, OperationRecord};
@@ -228,5 +229,25 @@ fn blocking_loop_with_a_timeout_can_stop() {
     with_timeout(move || {
         pull.acknowledge().unwrap();
         pull.save().unwrap_err();
+    });
+}
+
+#[test]
+#[ignore = "occupies the threads that other tests share; run by .ci/run extended"]
+fn more_streams_than_threads_can_stop_exhaustive() {
+    let fixture = Fixture::new(None);
+    fixture.append("a");
+    let mut streams = Vec::from_iter((0..550).map(|_| {
+        let mut pull = fixture.ingest.collection("a").pull(Start::cursor("c")).unwrap();
+        pull.next_batch(None).unwrap();
+        pull.into_stream()
+    }));
+    fixture.network.send_replace(Network::Down);
+    for batches in &mut streams {
+        assert!(batches.acknowledge().now_or_never().is_none());
+    }
+    with_timeout(move || {
+        let saves = join_all(streams.iter_mut().map(|batches| batches.save()));
+        assert!(Runtime::new().unwrap().block_on(saves).iter().all(Result::is_err));
     });
 }

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, mpsc};
 
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::internal::Incident;
@@ -61,6 +62,29 @@ fn start_and_restart_take_fewer_requests_than_tenants() {
     };
     check(service, 1);
     check(start_service(), 2);
+}
+
+#[test]
+fn saves_of_pull_consumers_share_requests() {
+    const CONSUMERS: usize = 100;
+    let runtime = Runtime::new().unwrap();
+    let log = TestLog::new();
+    let service = runtime.block_on(TestServer::with_log(&log, enable_status));
+    append_to_tenants(&service.ingest, CONSUMERS);
+    let consumer = connect(service.address);
+    let mut streams = Vec::from_iter((0..CONSUMERS).map(|n| {
+        let mut pull = consumer.collection(format!("tenant-{n}")).pull(Start::cursor("c")).unwrap();
+        pull.next_batch(None).unwrap();
+        pull.into_stream()
+    }));
+
+    let before = requests(&service);
+    runtime.block_on(try_join_all(streams.iter_mut().map(|batches| batches.acknowledge()))).unwrap();
+    let requests = requests(&service) - before;
+    println!("{requests} requests");
+    assert!(requests < CONSUMERS);
+    assert!(service.ingest.backlogs("c", 1).unwrap().is_empty());
+    runtime.block_on(service.shutdown());
 }
 
 #[test]
