@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import ExitStack, aclosing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -141,8 +141,20 @@ def test_acknowledged_batch_is_not_repeated(ingest: Ingest) -> None:
             assert [(await take(aiter(batches))).ids for _ in range(2)] == [["1"], ["2"]]
         async with notes.follow("c", max_batch_records=1) as batches:
             assert (await take(batches)).ids == ["3"]
-            await batches.aclose()
-            assert saved(notes) == 3
+        assert saved(notes) == 3
+
+    asyncio.run(main(filled(ingest)))
+
+
+def test_aclose_in_another_task_lets_the_loop_finish_its_batch(ingest: Ingest) -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c", max_batch_records=1) as batches:
+            async for records in batches:
+                closing = asyncio.create_task(batches.aclose())
+                await asyncio.sleep(0)
+                batches.acknowledge(records)
+        assert saved(notes) == 1
+        await closing
 
     asyncio.run(main(filled(ingest)))
 
@@ -160,7 +172,7 @@ def test_only_the_current_batch_can_be_acknowledged() -> None:
             for wrong in (old, foreign, current[0], None):
                 with pytest.raises(errors.InvalidArgumentError, match="one loop at a time"):
                     batches.acknowledge(wrong)
-        with pytest.raises(errors.InvalidArgumentError, match="has been closed"):
+        with pytest.raises(errors.InvalidArgumentError, match="only inside a block"):
             batches.acknowledge(current)
         assert saved(notes) == 0
 
@@ -263,10 +275,10 @@ def test_logging_handler_can_close_the_log_in_an_outage(tmp_path: Path) -> None:
             messages.append(record.getMessage())
 
     async def main(notes: Collection) -> None:
-        async with notes.follow("c") as batches:
-            await take(batches)
-            with frozen(server):
-                await batches.aclose()
+        with ExitStack() as outage:
+            async with notes.follow("c") as batches:
+                await take(batches)
+                outage.enter_context(frozen(server))
 
     messages: list[str] = []
     logger = logging.getLogger("stratalog")

@@ -46,21 +46,21 @@ class Follower(AsyncIterator[_native.Records]):
         This does not block. The cursor is saved while you await a later batch, or at the end of the block.
 
         Raises:
-            InvalidArgumentError: The iterator advances no cursor or has been closed, or ``records`` is not the
-                last batch of the current loop.
+            InvalidArgumentError: The iterator advances no cursor, its block has ended, or ``records`` is not
+                the last batch of the current loop.
         """
         raise InvalidArgumentError("this iterator advances no cursor, so it has nothing to acknowledge")
 
     async def aclose(self) -> None:
-        """End the iteration, as leaving ``async with`` does."""
-        if pull := self._end():
-            await _finish(pull.stop(None), lambda _: None)
+        """End the iteration, also for a task that is waiting. Only the end of the block saves a cursor."""
+        self._end()
+        await self._stop(None, lambda _: None)
 
-    async def _next(self, consumed: int | None) -> _native.Records:
+    async def _next(self, acknowledged: int | None) -> _native.Records:
         if self._open_pull is None:
             raise StopAsyncIteration
         self._pull = self._pull or await self._resume(self._open_pull)
-        records: _native.Records = await self._resume(partial(self._pull.next, consumed))
+        records: _native.Records = await self._resume(partial(self._pull.next, acknowledged))
         if not records:
             raise StopAsyncIteration
         return records
@@ -87,13 +87,15 @@ class Follower(AsyncIterator[_native.Records]):
             self._pending.cancel()
         self._pending = None
 
-    def _end(self) -> _native.Pull | None:
-        """End the iteration, also for a task that is waiting. Return the reader if it has yet to be stopped."""
-        pull = self._pull
-        self._open_pull = self._pull = None
+    def _end(self) -> None:
+        self._open_pull = None
         self._abandon()
         self._ready.set()
-        return pull
+
+    async def _stop(self, acknowledged: int | None, report: Callable[[object], None]) -> None:
+        pull, self._pull = self._pull, None
+        if pull:
+            await _finish(pull.stop(acknowledged), report)
 
 
 class CursorFollower(Follower):
@@ -120,7 +122,9 @@ class CursorFollower(Follower):
 
     async def __aexit__(self, *_: object) -> None:
         self._is_entered = False
-        await self.aclose()
+        self._batch = None
+        self._end()
+        await self._stop(self._acknowledged, self._report_unsaved)
 
     def __aiter__(self) -> Self:
         # The reader returns a batch again until it has been acknowledged.
@@ -128,22 +132,18 @@ class CursorFollower(Follower):
         return self
 
     async def __anext__(self) -> _native.Records:
-        if not self._is_entered:
-            raise self._usage_error(
-                "an iterator that advances a cursor works only inside a block, whose end saves the cursor"
-            )
+        self._check_entered()
         async with self._lock:
             if self._batch is not None and self._batch[-1].seq_id > self._acknowledged:
                 raise self._usage_error(
-                    "the previous batch has not been acknowledged; if it failed, process it again or start a "
-                    "new `async for`, which repeats it. Acknowledge each batch once it has been processed"
+                    "the previous batch has not been acknowledged. To receive it again, start a new `async for` "
+                    "or call `aiter(batches)`. Acknowledge each batch once it has been processed"
                 )
             self._batch = await self._next(self._acknowledged)
             return self._batch
 
     def acknowledge(self, records: _native.Records) -> None:
-        if self._open_pull is None:
-            raise self._usage_error("this iterator has been closed; acknowledge each batch inside the block")
+        self._check_entered()
         if self._batch is None or records is not self._batch:
             raise self._usage_error(
                 "this is not the last batch of the current loop; pass the whole batch, and use one loop at a time"
@@ -151,10 +151,14 @@ class CursorFollower(Follower):
         self._acknowledged = records[-1].seq_id
 
     async def aclose(self) -> None:
-        """End the iteration and save the cursor. A save that fails or takes three seconds is logged."""
-        self._batch = None
-        if pull := self._end():
-            await _finish(pull.stop(self._acknowledged), self._report_unsaved)
+        # The loop may still acknowledge its batch, so the reader is left to the end of the block.
+        self._end()
+
+    def _check_entered(self) -> None:
+        if not self._is_entered:
+            raise self._usage_error(
+                "an iterator that advances a cursor works only inside a block, whose end saves the cursor"
+            )
 
     def _usage_error(self, message: str) -> InvalidArgumentError:
         return InvalidArgumentError(

@@ -306,7 +306,7 @@ class Collection(BaseStream):
                     batches.acknowledge(records)
 
         The cursor passes only acknowledged batches. Any other batch is delivered again, to the next consumer or
-        to a new ``async for`` over ``batches``.
+        to a new ``async for`` over ``batches``. With ``anext``, ``aiter(batches)`` starts such a new loop.
 
         The cursor is saved when the iterator has caught up, about every 100 ms while it is behind, and at the
         end of the block. That last save takes at most three seconds, and its failure is logged.
