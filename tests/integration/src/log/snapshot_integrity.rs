@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
@@ -263,6 +262,7 @@ fn existing_directory_keeps_permissions() {
 #[test]
 #[cfg(unix)] // Windows has no owner and mode bits.
 fn new_directory_is_private_while_it_is_filled() {
+    use std::sync::Arc;
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
     let marker = backup.join("ORIGIN.tmp");

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::{DiskStorage, Storage};
-use stratalog::{Error, Log, Options};
+use stratalog::{Error, Log};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{files, fill, manual_options, read_all, read_files, stream};
 
