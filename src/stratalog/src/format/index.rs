@@ -21,7 +21,7 @@ use super::{
 };
 use crate::ids::{LogId, StreamId};
 
-const HEADER_BYTES: usize = 96;
+pub(crate) const HEADER_BYTES: usize = 96;
 
 type Base = Field<u64, { HeaderLogId::END }>;
 type End = Field<u64, { Base::END }>;
@@ -171,6 +171,11 @@ pub struct Identity {
     pub end: u64,
     pub data_end: u64,
     pub salt: u32,
+}
+
+/// Returns the salt of the segment for which an index was written, without validating the index.
+pub(crate) fn salt(header: &[u8; HEADER_BYTES]) -> u32 {
+    Salt::get(header)
 }
 
 pub(crate) fn encode(identity: &Identity, entries: Entries<'_>, runs: &[Run<Entries<'_>>]) -> Vec<u8> {

@@ -409,7 +409,7 @@ impl PullOptions {
         PullOptions::default()
     }
 
-    /// Also passes the reports of an outage to `hook`.
+    /// Also passes the reports of an outage, or of a second consumer of the cursor, to `hook`.
     #[doc(hidden)]
     #[must_use]
     pub fn on_report(mut self, hook: ReportHook) -> Self {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{CompactOptions, Error, Log, Maintenance, Record, SeqId};
+use stratalog::{CompactOptions, Error, Log, Maintenance, Record, SeqId, check};
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     assert_clean, batch, buffered_options, fill, manual_options, open, open_follower, read_all, stream,
@@ -90,6 +90,28 @@ fn succeeds_if_every_segment_is_replaced_while_one_is_copied() {
             writer.interfere(&copy, |operation, file| operation == "create" && file.contains("segment"));
         writer.check_snapshot(&source, target.as_ref(), &copy);
     }
+}
+
+#[test]
+fn index_of_a_segment_that_was_compacted_after_its_copy_is_left_out() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    for _ in 0..20 {
+        fill(&log, stream(0), 1);
+        fill(&log, stream(1), 3);
+    }
+    let writer = log.clone();
+    let compact = move |operation: &str, file: &str| {
+        if operation == "create" && file.contains("index") {
+            writer.stream(stream(0)).purge(writer.committed()).unwrap();
+            writer.compact(&CompactOptions::new()).unwrap();
+        }
+        Ok(())
+    };
+    let copy = MemoryStorage::new();
+    log.snapshot_to(&HookedStorage::around(Arc::new(copy.clone()), Arc::new(compact), no_hook())).unwrap();
+    let findings = check::verify_storage(&copy, &mut |_| {}).unwrap().findings;
+    assert!(findings.is_empty(), "{findings:#?}");
+    assert_eq!((read_all(&log).len(), read_all(&open(&manual_options(), &copy)).len()), (60, 80));
 }
 
 #[test]

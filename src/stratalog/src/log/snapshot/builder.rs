@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::format::checkpoint::{self, Checkpoint, CheckpointHeader};
 use crate::format::control::Point;
 use crate::format::origin::{ORIGIN_BYTES, OriginFile};
-use crate::format::{DATA_START, SEGMENT_HEADER_BYTES};
+use crate::format::{DATA_START, SEGMENT_HEADER_BYTES, index};
 use crate::ids::{LogId, SeqId};
 use crate::log::recovery::checkpoints;
 use crate::log::recovery::listing::DirectoryListing;
@@ -101,7 +101,7 @@ impl<'a> SnapshotBuilder<'a> {
         snapshot::check_reaches(next_seq, required_seq)?;
         // The source's index of a partly copied segment may cover frames that the snapshot lacks.
         for base in state.segments.iter().filter(|base| Some(**base) != self.partial_segment) {
-            match self.transfer.link_or_copy_named(&names::index(*base)) {
+            match self.transfer.link_or_copy_index(*base) {
                 // The index can be rebuilt.
                 Err(Error::Corrupt(_)) => {}
                 result => result?,
@@ -429,6 +429,23 @@ impl<'a> Transfer<'a> {
     pub(crate) fn link_or_copy_named(&mut self, name: &str) -> Result<()> {
         let Some(file) = file_ops::find(self.source, name)? else { return Ok(()) };
         self.link_or_copy(file.as_ref(), name, true)
+    }
+
+    /// Transfers the index of a segment that the target has, unless compaction has since replaced the segment.
+    fn link_or_copy_index(&mut self, base: u64) -> Result<()> {
+        let name = names::index(base);
+        let Some(file) = file_ops::find(self.source, &name)? else { return Ok(()) };
+        let mut index_header = [0; index::HEADER_BYTES];
+        file_ops::read(file.as_ref(), &name, &mut index_header, 0)?;
+
+        let segment_name = names::segment(base);
+        let segment_header = file_ops::open(self.target, &segment_name)
+            .and_then(|segment| read_header(segment.as_ref(), &segment_name))
+            .map_err(|error| with_target_path(self.target, error))?;
+        if index::salt(&index_header) == segment_header.salt {
+            self.link_or_copy(file.as_ref(), &name, true)?;
+        }
+        Ok(())
     }
 
     /// Transfers an immutable file, unless the target already has it. Set `can_link` only if it is durable.
