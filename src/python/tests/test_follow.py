@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from stratalog import Collection, Ingest, Records, connect, errors
-from stratalog._follow import Follower
+from stratalog import BatchIterator, Collection, Ingest, Records, connect, errors
 
 from .conftest import TIMEOUT, service_process
 
@@ -29,14 +28,14 @@ def saved(notes: Collection) -> int:
     return notes.cursors()[0].log_offset
 
 
-async def take(batches: Follower) -> Records:
+async def take(batches: BatchIterator) -> Records:
     """Return the next batch, and acknowledge it."""
     records = await anext(batches)
     batches.acknowledge(records)
     return records
 
 
-async def until_unsaved(notes: Collection, batches: Follower) -> int:
+async def until_unsaved(notes: Collection, batches: BatchIterator) -> int:
     """Read until the cursor is behind, and return the log offset of the last acknowledged record."""
     while (acknowledged := (records := await anext(batches))[0].log_offset - 1) == saved(notes):
         batches.acknowledge(records)
@@ -51,6 +50,24 @@ def frozen(server: Any) -> Iterator[None]:
         yield
     finally:
         server.send_signal(signal.SIGCONT)
+
+
+@contextmanager
+def closing_handler(ingest: Ingest) -> Iterator[list[str]]:
+    """Install a logging handler that closes ``ingest``, and yield the messages that it has handled."""
+
+    class Closer(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            ingest.close()
+            messages.append(record.getMessage())
+
+    messages: list[str] = []
+    logger = logging.getLogger("stratalog")
+    logger.addHandler(handler := Closer())
+    try:
+        yield messages
+    finally:
+        logger.removeHandler(handler)
 
 
 def test_iterator_must_be_entered_once() -> None:
@@ -194,6 +211,18 @@ def test_second_consumer_of_a_cursor_is_reported(
     asyncio.run(main(filled(ingest)))
 
 
+def test_logging_handler_can_close_the_log_when_a_second_consumer_is_reported(ingest: Ingest) -> None:
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c") as batches:
+            notes.cursor("c").advance((await take(batches))[-1].seq_id)
+            with pytest.raises(errors.ClosedError):
+                await asyncio.wait_for(anext(batches), TIMEOUT)
+
+    with closing_handler(ingest) as messages:
+        asyncio.run(main(filled(ingest)))
+    assert any("two consumers" in message for message in messages)
+
+
 def test_cancellation_at_any_await_neither_skips_nor_repeats(ingest: Ingest) -> None:
     async def consume() -> None:
         async with notes.follow("c", max_batch_records=1) as batches:
@@ -269,25 +298,18 @@ def test_last_save_does_not_undo_a_rollback(ingest: Ingest, caplog: pytest.LogCa
 
 
 def test_logging_handler_can_close_the_log_in_an_outage(tmp_path: Path) -> None:
-    class Closer(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            ingest.close()
-            messages.append(record.getMessage())
-
     async def main(notes: Collection) -> None:
         with ExitStack() as outage:
             async with notes.follow("c") as batches:
                 await take(batches)
                 outage.enter_context(frozen(server))
 
-    messages: list[str] = []
-    logger = logging.getLogger("stratalog")
-    logger.addHandler(handler := Closer())
-    try:
-        with service_process(tmp_path) as (address, server), connect(address, deadline=None) as ingest:
-            asyncio.run(main(filled(ingest)))
-    finally:
-        logger.removeHandler(handler)
+    with (
+        service_process(tmp_path) as (address, server),
+        connect(address, deadline=None) as ingest,
+        closing_handler(ingest) as messages,
+    ):
+        asyncio.run(main(filled(ingest)))
     assert any("was not saved" in message for message in messages)
 
 

@@ -10,6 +10,7 @@
 ['first']
 """
 
+from ._follow import BatchIterator
 from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, Start, repair, restore, verify
 from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
@@ -21,6 +22,7 @@ from .records import Metadata, MetadataValue, Operation, OperationRecord, Sparse
 connect = Ingest.connect
 
 __all__ = [
+    "BatchIterator",
     "Collection",
     "CollectionProgress",
     "Cursor",

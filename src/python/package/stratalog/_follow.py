@@ -17,8 +17,8 @@ _STOP_SECONDS = 3
 """How long the end of an iterator waits for the log."""
 
 
-class Follower(AsyncIterator[_native.Records]):
-    """An iterator over the batches of a collection.
+class BatchIterator(AsyncIterator[_native.Records]):
+    """An iterator over the batches of a collection, as returned by ``Collection.follow``.
 
     Unlike an asynchronous generator, it can continue after a timeout, a cancellation or an error.
     """
@@ -52,7 +52,7 @@ class Follower(AsyncIterator[_native.Records]):
         raise InvalidArgumentError("this iterator advances no cursor, so it has nothing to acknowledge")
 
     async def aclose(self) -> None:
-        """End the iteration, also for a task that is waiting. Only the end of the block saves a cursor."""
+        """End the iteration, also for a task that is waiting. The end of the block makes the last save."""
         self._end()
         await self._stop(None, lambda _: None)
 
@@ -98,7 +98,7 @@ class Follower(AsyncIterator[_native.Records]):
             await _finish(pull.stop(acknowledged), report)
 
 
-class CursorFollower(Follower):
+class CursorIterator(BatchIterator):
     """An iterator that advances a cursor past the batches that its owner has acknowledged.
 
     A request for the next batch cannot serve as the acknowledgement, because it can also come from a loop that

@@ -16,7 +16,7 @@ from typing_extensions import Self, Unpack
 
 from . import _arrays, _native
 from ._callbacks import synchronous
-from ._follow import CursorFollower, Follower
+from ._follow import BatchIterator, CursorIterator
 from .base import (
     _SUBSCRIPTIONS,
     BaseLog,
@@ -292,11 +292,12 @@ class Collection(BaseStream):
         *,
         max_batch_records: int = 1024,
         advance_cursor: bool | None = None,
-    ) -> Follower:
+    ) -> BatchIterator:
         """Return an asynchronous iterator over batches of existing records and then new ones.
 
         See ``subscribe`` for ``start``, which is resolved when the iteration begins. After a timeout, a
-        cancellation or a ``RetryError``, the same iterator continues without losing records.
+        cancellation or a ``RetryError``, the same iterator continues without losing records. Await it directly,
+        because asyncio discards the result of a separate task that finishes just as its waiter times out.
 
         If ``start`` is a cursor, the iterator advances it, and must be entered::
 
@@ -318,14 +319,15 @@ class Collection(BaseStream):
             InvalidArgumentError: A loop asks for a batch before it has acknowledged the previous one.
             CursorResetError: A save has found the cursor rolled back or removed. Call ``follow`` again.
             DeletedError: ``start`` is a cursor, and the collection was deleted.
-            DecodeError: The next record is not an operation record. If you continue to iterate, it is skipped.
+            DecodeError: The next record is not an operation record. If you continue to iterate, it is skipped,
+                and the cursor passes it.
         """
         if advance_cursor is None:
             advance_cursor = isinstance(start, str)
         open_pull = partial(self._store.pull_async, self.name, start, end, max_batch_records, advance_cursor)
         if advance_cursor and isinstance(start, str):
-            return CursorFollower(open_pull, self.name, start)
-        return Follower(open_pull)
+            return CursorIterator(open_pull, self.name, start)
+        return BatchIterator(open_pull)
 
     def subscribe(
         self,
