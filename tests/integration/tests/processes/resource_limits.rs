@@ -84,7 +84,10 @@ fn read_and_measure(log: &Log, directory: &Path, segments: u64) -> (usize, usize
         assert_eq!(log.record(seq_id).unwrap().unwrap().seq_id, seq_id);
     }
     let usage = usage(directory);
-    assert!(usage.0 <= 24, "{} descriptors", usage.0);
+    // The portable build maps no file of a follower, so it keeps descriptors instead, if the process can spare them.
+    let may_keep_descriptors = cfg!(portable) && env::var(PHASE_VAR).is_err();
+    let cached = if may_keep_descriptors { log.stats().open_segments } else { 0 };
+    assert!(usage.0 <= 24 + cached, "{} descriptors", usage.0);
     assert!(
         usage.1 <= 2 * MAX_OPEN_SEGMENTS && log.stats().open_segments <= MAX_OPEN_SEGMENTS,
         "{} maps",

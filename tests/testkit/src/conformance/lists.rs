@@ -109,12 +109,10 @@ pub(super) fn list_of_saves_purges_to_its_slowest_cursor(ingest: &Client) -> Tes
         assert_eq!(ingest.collection(collection(1)).log_offsets()?.start, LogOffset(slow as u64 + 1));
     }
     let saves = [save(ingest, 1, "slow", seq_ids[5])?, save(ingest, 1, "fast", seq_ids[6])?];
-    assert!(matches!(
-        save_all(ingest, &saves)?[..],
-        [
-            Saved::Done(SaveReport { is_repeated: false, .. }),
-            Saved::Done(SaveReport { is_repeated: true, .. })
-        ]
-    ));
+    let results = save_all(ingest, &saves)?;
+    let [Saved::Done(slow), Saved::Done(fast)] = &results[..] else { panic!("{results:?}") };
+    // The retry after a lost response finds both cursors in place.
+    assert!(!slow.is_repeated || ingest.loses_responses);
+    assert!(fast.is_repeated);
     Ok(())
 }
