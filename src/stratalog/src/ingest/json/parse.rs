@@ -340,6 +340,13 @@ struct TaggedFields<'a> {
     tokens: Option<&'a RawValue>,
 }
 
+/// The tag of an object, whatever its other fields are.
+#[derive(Deserialize)]
+struct Tag<'a> {
+    #[serde(rename = "#type", borrow)]
+    kind: Option<&'a RawValue>,
+}
+
 /// An object with a `#type` tag, representing a value that has no native JSON form.
 struct Tagged<'a> {
     object: Span<'a>,
@@ -350,7 +357,12 @@ struct Tagged<'a> {
 impl<'a> Tagged<'a> {
     /// Parses a tagged object. `kinds` lists the accepted tags and the fields that each allows.
     fn read(object: Span<'a>, kinds: &[(&'static str, &[&str])]) -> Result<Self, JsonError> {
-        let fields: TaggedFields<'a> = object.object()?;
+        let fields: TaggedFields<'a> = object.object().map_err(|error| match object.object() {
+            Ok(Tag { kind: None }) => {
+                object.error(&"nested objects are not supported; flatten this one, or store it as a string")
+            }
+            _ => error,
+        })?;
         let tag = match fields.kind {
             Some(raw) => object.subspan(raw.get()).string()?,
             None => String::new(),

@@ -131,7 +131,9 @@ fn invalid_number_syntax_is_rejected() {
 #[test]
 fn invalid_metadata_is_rejected() {
     let cases = [
-        (r#"{"a":1}"#, "unknown field `a`"),
+        (r#"{"a":1}"#, "nested objects are not supported"),
+        (r#"[{"a":{"b":1}}]"#, "nested objects are not supported"),
+        (r##"{"a":1,"#type":"int_list"}"##, "unknown field `a`"),
         (
             "{}",
             r##"expected an object whose "#type" is f64_bits or sparse_vector or string_list or int_list or float_list or bool_list, found {}"##,
