@@ -34,6 +34,10 @@ struct Progress {
 }
 
 impl Progress {
+    fn new(start: SeqId) -> Self {
+        Progress { acknowledged: start, saved: start, turn_start: Instant::now(), attempts: (start, 0) }
+    }
+
     fn unsaved(&self) -> Option<SeqId> {
         (self.acknowledged > self.saved).then_some(self.acknowledged)
     }
@@ -64,9 +68,7 @@ impl PullCursor {
         start: SeqId,
         reporter: Arc<PullReporter>,
     ) -> Self {
-        let progress =
-            Progress { acknowledged: start, saved: start, turn_start: Instant::now(), attempts: (start, 0) };
-        let progress = OrderedMutex::new(lock_order::PROGRESS, progress);
+        let progress = OrderedMutex::new(lock_order::PROGRESS, Progress::new(start));
         PullCursor { hub, stream, name, generation, incarnation, progress, reporter }
     }
 
@@ -111,5 +113,31 @@ impl PullCursor {
             self.reporter.report_overlap(&self.name);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_saves_are_not_mistaken_for_another_consumer() {
+        let mut progress = Progress::new(SeqId(0));
+        let start_save = |progress: &mut Progress, seq_id| {
+            progress.acknowledged = seq_id;
+            assert_eq!(progress.start_save(), Some(seq_id));
+        };
+
+        // A failed or cancelled save may have been stored, so its repetition can find the cursor moved.
+        start_save(&mut progress, SeqId(1));
+        start_save(&mut progress, SeqId(1));
+        assert!(!progress.finish_save(SeqId(1)));
+
+        // A later save can overtake a cancelled one.
+        start_save(&mut progress, SeqId(2));
+        start_save(&mut progress, SeqId(3));
+        assert!(progress.finish_save(SeqId(3)));
+        assert!(!progress.finish_save(SeqId(2)));
+        assert_eq!(progress.start_save(), None);
     }
 }
