@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
 from functools import cached_property, partial, partialmethod, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, Self, TypeVar, cast
 from uuid import UUID
 
 from chromadb import Collection
@@ -187,6 +187,10 @@ class PersistentClient(Client):
         except BaseException:
             self.close()
             raise
+
+    def __enter__(self) -> Self:
+        # Chroma's annotation would hide the methods of this class from type checkers.
+        return self
 
     @property
     def admin(self) -> AdminAPI:
