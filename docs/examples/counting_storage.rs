@@ -123,6 +123,10 @@ impl Storage for CountingStorage {
     }
 
     // The default would let the log open an incomplete copy of a directory.
+    fn check_takeover(&self) -> io::Result<()> {
+        self.inner.check_takeover()
+    }
+
     fn has_lock_file(&self) -> bool {
         self.inner.has_lock_file()
     }

@@ -247,9 +247,9 @@ impl FreedSpace {
         dir: &Path,
         operation: impl FnOnce(&Log) -> Result<T, CliError>,
     ) -> Result<(T, Self), CliError> {
-        check_exists(dir)?;
-        let before = SegmentFiles::list(dir)?;
+        // Opening comes first, because measuring makes a sandbox cache files that another writer is still replacing.
         let log = open_writable(dir)?;
+        let before = SegmentFiles::list(dir)?;
         let result = operation(&log);
         let close_result = log.close();
         let result = result?;

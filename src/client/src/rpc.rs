@@ -230,8 +230,9 @@ impl RpcClient {
                 Some(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }) if id.is_none() => {}
                 // The service would answer the same request ID with the same error.
                 Some(Error::Unreachable { .. }) if !may_have_arrived => id = Some(RequestId::random()),
-                // The log has failed, and the service is expected to restart.
-                Some(error) if error.kind() == ErrorKind::Reopen && id.is_none() => {}
+                // The log has failed, and the service is expected to restart or to be replaced.
+                Some(error)
+                    if matches!(error.kind(), ErrorKind::Reopen | ErrorKind::Stop) && id.is_none() => {}
                 // The error describes only this attempt.
                 Some(error)
                     if may_have_arrived && effect != Effect::ReadOnly && error.kind() == ErrorKind::Retry =>

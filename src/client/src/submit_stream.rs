@@ -464,7 +464,7 @@ impl SubmitStream {
             }),
         };
         if let Err(error) = &result
-            && (error.kind() == ErrorKind::Reopen
+            && (matches!(error.kind(), ErrorKind::Reopen | ErrorKind::Stop)
                 || is_reported && matches!(error, Error::Unreachable { .. } | Error::OutcomeUnknown { .. }))
         {
             self.last_error = error.to_string();

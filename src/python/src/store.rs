@@ -303,6 +303,10 @@ impl Store {
         })
     }
 
+    fn check_takeover(&self, py: Python<'_>) -> PyResult<()> {
+        self.run(py, |ingest| ingest.log().map_or(Ok(()), |log| Ok(log.admin().check_takeover()?)))
+    }
+
     fn unconfirmed_records(&self, py: Python<'_>) -> PyResult<u64> {
         self.run(py, |ingest| match ingest.log() {
             Some(log) => Ok(log.admin().unconfirmed_records()?),

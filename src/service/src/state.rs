@@ -152,6 +152,8 @@ pub(crate) enum Readiness {
     Ready,
     VolumeFull,
     BackendUnavailable,
+    /// Another writer has the log. The service keeps running, because a supervisor's restart would take the log back.
+    TakenOver,
     ShuttingDown,
 }
 
@@ -168,6 +170,9 @@ impl Readiness {
             Readiness::Ready => "ready",
             Readiness::VolumeFull => "the disk is full",
             Readiness::BackendUnavailable => "the backend is not accepting writes",
+            Readiness::TakenOver => {
+                "the log's directory has two writers; stop this service, and use the other"
+            }
             Readiness::ShuttingDown => "the service is shutting down",
         }
     }

@@ -52,10 +52,16 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the log is closed, read-only or poisoned, or if the
+    /// Fails if the log is closed, read-only, poisoned or [taken over](crate::Error::TakenOver), or if the
     /// [volume is full](crate::Error::is_volume_full).
     pub fn check_writable(&self) -> Result<()> {
         full_volume::check_writable(&self.0.appender)
+    }
+
+    /// Fails if the log has been [taken over](crate::Error::TakenOver). The Chroma client guards its cache with this.
+    #[doc(hidden)]
+    pub fn check_takeover(&self) -> Result<()> {
+        self.0.appender.check_takeover()
     }
 
     /// Returns whether the volume is full or within a few segments of it, so that it is time to purge.

@@ -100,7 +100,7 @@ pub(super) fn from_push_error(error: &Error) -> Status {
         Error::DatabaseFull { .. } => from_error(error),
         Error::OutcomeUnknown { .. } => Status::internal(error.to_string()),
         _ if matches!(error, Error::Log(LogError::Io { .. }))
-            || matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) =>
+            || matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen | ErrorKind::Stop) =>
         {
             Status::internal(format!("the outcome of the push is unknown: {error}"))
         }

@@ -465,7 +465,7 @@ fn require_generation(generation: Option<u64>) -> RpcResult<u64> {
 
 /// Converts the error of one entry in a list. One that concerns the whole log fails the call, which the client retries.
 fn to_failure(error: ingest::Error) -> RpcResult<Failure> {
-    if error.kind() == ErrorKind::Reopen {
+    if matches!(error.kind(), ErrorKind::Reopen | ErrorKind::Stop) {
         return Err(error.into());
     }
     Ok(stratalog_proto::status::to_status(&error).into())

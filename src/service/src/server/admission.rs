@@ -25,7 +25,7 @@ use crate::auth::{Credentials, Role};
 use crate::error::internal;
 use crate::ingest_service::check_last_append;
 use crate::limits::{Budget, CALL, CALL_BYTES, CallResources, Reservation};
-use crate::state::State;
+use crate::state::{Readiness, State};
 use crate::throttle::Throttle;
 
 /// Health checks on anonymous connections must work when memory is short, so they are limited by number.
@@ -118,6 +118,10 @@ impl Admission {
             granted = Some(role);
             self.peers.establish(peer)?;
             check_instance(request, &self.state.instance)?;
+            // Even a read would be wrong, because this service does not see the other writer's records.
+            if *self.state.readiness.lock() == Readiness::TakenOver {
+                return Err(Status::unavailable(Readiness::TakenOver.describe()));
+            }
         }
         let guard = peer.track_call();
         let overhead = if method.role.is_some() || peer.is_established() {

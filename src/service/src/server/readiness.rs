@@ -95,6 +95,7 @@ fn check_log(state: &State) -> Outcome {
     let readiness = match &error {
         Error::Log(error) if error.is_volume_full() => Readiness::VolumeFull,
         Error::DatabaseFull { .. } => Readiness::VolumeFull,
+        Error::Log(LogError::TakenOver { .. }) => Readiness::TakenOver,
         Error::Log(LogError::Poisoned(_)) => {
             state.log_failed.notify_one();
             Readiness::BackendUnavailable

@@ -380,7 +380,7 @@ impl StatsCollector {
     /// Returns the current statistics. If the backend is unavailable, its last known values are used.
     pub(super) async fn collect(&self) -> Stats {
         let readiness = *self.state.readiness.lock();
-        let is_current = readiness != Readiness::BackendUnavailable
+        let is_current = !matches!(readiness, Readiness::BackendUnavailable | Readiness::TakenOver)
             && tokio::time::timeout(BACKEND_TIMEOUT, self.refresh()).await.unwrap_or(false);
         let mut stats = self.cached.lock().clone();
         stats.backend.insert("ready".to_owned(), f64::from(is_current && readiness != Readiness::VolumeFull));

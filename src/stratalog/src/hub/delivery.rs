@@ -412,6 +412,7 @@ fn save_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -
             | Error::Diverged { .. }
             | Error::Purged { .. }
             | Error::Poisoned(_)
+            | Error::TakenOver { .. }
             | Error::Backend { kind: ErrorKind::InvalidArgument, .. }),
         ) => {
             subscription.record_failed_attempt(Incident::LogFailure, describe(error));

@@ -6,6 +6,9 @@ socket. A guest that finds no owner becomes the owner.
 Before the append that commits a call, the owner sends a ``_Claim``. If the connection is then lost, the guest
 asks the log whether it has that append, and repeats the call only if it does not. An owner that leaves says so
 first, which lets a guest count the crashes that its call may have caused.
+
+If a process that cannot see the lock takes the log over, the owner keeps its lock and fails every call. It also
+sends that error to its guests when it leaves, so that none of them takes the log back.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from uuid import NAMESPACE_OID, uuid4, uuid5
 import numpy as np
 
 from .. import __version__, base
-from ..errors import ClosedError, ConflictError, Error, LockedError, RetryError
+from ..errors import ClosedError, ConflictError, Error, LockedError, RetryError, TakenOverError
 from .adapter import Adapter
 from .store.dead_letters import RejectedError
 from .store.directory import Directory
@@ -144,11 +147,15 @@ class _Channel:
                 return pickle.loads(data)
             self.is_peer_leaving = True
 
-    def send_notice(self) -> None:
-        """Send an empty message, which tells a guest that the end of the connection will not be a crash."""
+    def send_notice(self, takeover: TakenOverError | None) -> None:
+        """Send an empty message, which tells a guest that the end of the connection will not be a crash.
+
+        After a takeover, send its error instead, as the reply to the guest's next call.
+        """
+        data = pickle.dumps(takeover) if takeover else b""
         if self._sending.acquire(timeout=WATCH_SECONDS):  # The guest may not be reading its reply.
             with suppress(OSError):
-                self._send(memoryview(LENGTH.pack(0)))
+                self._send(memoryview(LENGTH.pack(len(data)) + data))
             self._sending.release()
 
     def hang_up(self) -> None:
@@ -231,7 +238,15 @@ class Owner:
     def _give_notice(self) -> None:
         self._is_leaving = True
         for guest in self._guests.copy():
-            guest.send_notice()
+            guest.send_notice(self._find_takeover())
+
+    def _find_takeover(self) -> TakenOverError | None:
+        try:
+            if store := getattr(self, "store", None):
+                store.cache.check_takeover()
+        except Error as error:
+            return error if isinstance(error, TakenOverError) else None
+        return None
 
     def _accept(self, listener: socket.socket) -> None:
         while listener.fileno() >= 0:
@@ -260,7 +275,7 @@ class Owner:
             guest.prove(self._name[32:])
             guest.send(__version__)
             if self._is_leaving:
-                guest.send_notice()
+                guest.send_notice(self._find_takeover())
             nonce = uuid4().int
             while True:
                 self._answer(guest, nonce)
@@ -317,6 +332,8 @@ class Link:
         self._open_store = open_store
         self._users = 0
         self._is_closed = False
+        self._takeover: str | None = None
+        """The message with which an owner has reported a takeover."""
         self._lock = threading.RLock()
         self._idle: list[_Channel] = []
         self._timeout = min(max(options.timeout, POLL_SECONDS), MAX_TIMEOUT_SECONDS)
@@ -376,18 +393,23 @@ class Link:
 
     def _exchange(self, channel: _Channel, call: _Call, claims: list[_Claim]) -> object:
         try:
-            channel.send(call)
+            is_sent = False
+            with suppress(_Lost):  # The owner may have left a reply.
+                channel.send(call)
+                is_sent = True
             try:
                 while isinstance(reply := channel.receive(), _Claim):
                     claims.append(reply)
             except _Lost:
-                if channel.is_peer_leaving:
+                if channel.is_peer_leaving or not is_sent:
                     raise
                 raise _Crashed from None
         except BaseException:
             channel.close()
             self._close_idle()
             raise
+        if isinstance(reply, TakenOverError):
+            self._takeover = str(reply)
         self._idle.append(channel)
         return reply
 
@@ -408,6 +430,8 @@ class Link:
             with self._lock, suppress(LockedError):
                 if self._is_closed:
                     raise ClosedError("the client was closed")
+                if self._takeover:
+                    raise TakenOverError(self._takeover)
                 with suppress(IndexError):
                     return self._idle.pop()
                 self.owner = self.owner or Owner(self.directory, 0, self._open_store)

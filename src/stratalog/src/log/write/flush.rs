@@ -29,7 +29,9 @@ fn flush(appender: &Appender) -> Result<()> {
 
 /// Syncs every segment that has unsynced data, oldest first. A failure poisons the log.
 pub(crate) fn sync_all(appender: &Appender) -> Result<()> {
-    if let Err(error @ Error::Poisoned(_)) = appender.check_running() {
+    if let Err(error) = appender.check_running()
+        && error.is_poison()
+    {
         return Err(error);
     }
     let syncs =
@@ -47,7 +49,7 @@ pub(crate) fn sync_through(appender: &Appender, seq: u64) -> Result<()> {
     // Records become visible just before the watermark advances, and a sync may not cover them until then.
     watermarks.wait(None, || watermarks.committed() >= seq || appender.check_open().is_err());
     let stopped = appender.lock().stopped.clone();
-    if !matches!(stopped, Some(Error::Poisoned(_))) && appender.check_open().is_ok() {
+    if !stopped.as_ref().is_some_and(Error::is_poison) && appender.check_open().is_ok() {
         let syncs = appender.store.unsynced.sync_through(watermarks, seq).map_err(|e| appender.poison(e))?;
         appender.note_syncs(syncs);
     }

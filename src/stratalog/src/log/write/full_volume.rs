@@ -12,6 +12,7 @@ use crate::log::write::group_commit::{Appender, Caller, WriteGuard};
 pub(crate) fn check_writable(appender: &Appender) -> Result<()> {
     // Once an append has been rejected, space for a small segment does not show that a retry would fit.
     let was_rejected = appender.lock_running()?.target.volume_full;
+    appender.check_takeover()?;
     let capacity = if was_rejected { appender.options.segment_bytes } else { MIN_SEGMENT_BYTES };
     let store = &*appender.store;
     let mut slot = store.allocator.lock_spare();

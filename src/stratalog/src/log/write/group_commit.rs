@@ -698,7 +698,9 @@ impl Appender {
                 idle::begin_pause(self, state);
             }
         }
-        if let Some(error @ Error::Poisoned(_)) = &state.stopped {
+        if let Some(error) = &state.stopped
+            && error.is_poison()
+        {
             // A background sync failed during the write, so nothing in this group may be acknowledged.
             progress.next_seq = 0;
             progress.failure = Some(WriteFailure { error: error.clone(), poison: true });
@@ -719,6 +721,7 @@ impl Appender {
             self.store.reserve.request_reclaim();
             self.signals.maintenance.notify();
         }
+        failure.poison |= failure.error.is_poison();
         if failure.poison {
             failure.error = failure.error.poisoned();
         }
@@ -810,7 +813,7 @@ impl Appender {
     /// Poisons the log, which fails all pending and future writes. Returns their error.
     pub(crate) fn poison(&self, cause: Error) -> Error {
         let cause = cause.in_directory(|| self.store.storage().name());
-        event!(ERROR, "the log rejects writes until it is reopened", error = cause);
+        event!(ERROR, "the log has stopped accepting writes", error = cause);
         let error = cause.poisoned();
         let mut state = self.lock();
         state.stopped = Some(error.clone());
@@ -821,6 +824,16 @@ impl Appender {
             self.fail_staged(state, error.clone());
         }
         error
+    }
+
+    /// Poisons the log and fails if another writer has taken it over.
+    pub(crate) fn check_takeover(&self) -> Result<()> {
+        self.check_process()?;
+        let storage = self.store.storage();
+        match storage.check_takeover().map_err(|e| Error::io("check the lock of", storage.name(), e)) {
+            Err(error) if error.is_poison() && self.check_running().is_ok() => Err(self.poison(error)),
+            result => result,
+        }
     }
 
     /// Rolls back the staged group and fails its tickets. There must be no leader.

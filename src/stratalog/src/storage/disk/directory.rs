@@ -15,7 +15,8 @@ use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::descriptors::avoid_standard_descriptors;
 use crate::storage::location::check_is_path;
-use crate::storage::{DirectoryEntry, ProcessGuard, platform};
+use crate::storage::platform::{self, FileId};
+use crate::storage::{DirectoryEntry, ProcessGuard};
 use crate::sync::Mutex;
 
 /// The default mode of a new file, before the umask is applied.
@@ -199,6 +200,14 @@ impl Directory {
     }
 
     pub(super) fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
+        match self.read_entries() {
+            // gVisor reports a removed directory as an invalid argument.
+            Err(_) if platform::removed_name(&self.handle).is_some() => Err(Errno::NOENT.into()),
+            result => result,
+        }
+    }
+
+    fn read_entries(&self) -> io::Result<Vec<DirectoryEntry>> {
         let mut entries = Vec::new();
         for entry in Dir::read_from(&self.handle)? {
             let entry = entry?;
@@ -284,7 +293,23 @@ impl Directory {
 
     /// Returns `true` if `name` currently refers to `file`.
     pub(super) fn is_same_file(&self, name: &str, file: &File) -> io::Result<bool> {
-        Ok(platform::id(file)? == platform::entry(&self.handle, name)?.0)
+        Ok(platform::id(file)? == self.file_id(name)?)
+    }
+
+    /// Returns the ID of the file to which `name` currently refers.
+    pub(super) fn file_id(&self, name: &str) -> io::Result<FileId> {
+        Ok(platform::entry(&self.handle, name)?.0)
+    }
+
+    /// Returns `true` if `file`, which was opened in this directory, has been removed.
+    pub(super) fn has_removed(&self, file: &File) -> io::Result<bool> {
+        if self.file_system.may_keep_link_count()
+            && let Some(name) = platform::removed_name(file)
+        {
+            // A network file system can forget a name that still exists.
+            return Ok(!self.is_same_file(&name, file).unwrap_or(false));
+        }
+        Ok(platform::links(file)? == 0)
     }
 
     pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -28,6 +28,9 @@ const ZFS: u32 = 0x2FC1_2FC1;
 /// overlayfs, which containers commonly layer on top of ext4.
 const OVERLAY: u32 = 0x794C_7630;
 
+/// 9P, which is also how gVisor presents the host's files.
+const V9FS: u32 = 0x0102_1997;
+
 /// Names of file systems that may lack a required feature, for error messages.
 const NAMES: [(u32, &str); 10] = [
     (0x0000_4D44, "vfat"),
@@ -36,7 +39,7 @@ const NAMES: [(u32, &str); 10] = [
     (0x0000_6969, "nfs"),
     (0xFF53_4D42, "cifs"),
     (0xFE53_4D42, "smb"),
-    (0x0102_1997, "9p"),
+    (V9FS, "9p"),
     (0x6573_5546, "fuse"),
     (0x786F_4256, "vboxsf"),
     (0x0000_9FA0, "proc"),
@@ -58,6 +61,17 @@ impl FileSystem {
     /// overlayfs are examples. Only Linux reports the type, so elsewhere any file system may be one of them.
     pub(super) fn may_be_stacked(self) -> bool {
         !self.overwrites_in_place() && !matches!(self.0, Some(BTRFS | ZFS))
+    }
+
+    /// Returns `true` if this machine's cache may miss changes that were made elsewhere. overlayfs has no cache of its
+    /// own.
+    pub(super) fn may_cache_stale_data(self) -> bool {
+        self.may_be_stacked() && self.0 != Some(OVERLAY)
+    }
+
+    /// Returns `true` if an open file may keep its link count after it has been removed, as it does in gVisor 20221219.
+    pub(super) fn may_keep_link_count(self) -> bool {
+        self.0 == Some(V9FS)
     }
 
     /// Returns `true` if a write to a preallocated block never needs more space. Otherwise a write through a

@@ -3,29 +3,113 @@
 //! The directory lock excludes other writers even if `LOCK` is removed or replaced. However, some file
 //! systems cannot lock directories, so the writer also verifies that it still owns `LOCK` before it creates,
 //! renames or removes a file.
+//!
+//! Neither lock is visible from another sandbox, or from the other side of a shared folder. To a writer there,
+//! this one seems to have crashed, so the newer writer *takes over* and the older one must stop. Each writer stores a
+//! [`Token`] in `LOCK` before it recovers the log. If a writer finds no other token there after a sync, any later
+//! writer will therefore recover what it has synced.
 
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::io::{pread, retry_on_intr};
 
 use super::directory::Directory;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
-use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, NAME};
+use crate::storage::atomic_file::REMOVED_PREFIX;
+use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, NAME, Token};
 use crate::storage::os::is_bad_block;
-use crate::storage::platform::pid_namespace;
+use crate::storage::platform::{self, FileId, pid_namespace};
 use crate::storage::{ProcessGuard, StorageLock};
 use crate::sync::Mutex;
 
 /// The number of attempts to lock `LOCK` if it keeps being replaced.
 const MAX_ATTEMPTS: u32 = 200;
 
-/// The lock state, shared between the storage and the lock guard.
-pub(super) type SharedLockState = Arc<Mutex<LockState>>;
+/// The writer's lock on a directory, which the storage shares with its files and with the lock's guard.
+#[derive(Debug)]
+pub(super) struct WriterLock {
+    directory: Arc<Directory>,
+    state: Mutex<LockState>,
+    /// Whether this session has seen another writer's token. Every write reads this, so it is outside the mutex.
+    is_taken_over: AtomicBool,
+}
+
+impl WriterLock {
+    pub(super) fn new(directory: Arc<Directory>) -> Self {
+        WriterLock { directory, state: Mutex::default(), is_taken_over: AtomicBool::new(false) }
+    }
+
+    /// Acquires both locks and stores a new token.
+    pub(super) fn acquire(self: &Arc<Self>) -> Result<LockGuard> {
+        let process = ProcessGuard::new();
+        let mut state = self.state.lock();
+        // A second lock on the directory's own handle would succeed, and release the first when dropped.
+        if matches!(&*state, LockState::Held(lock) if lock.file.process.is_same_process()) {
+            return Err(locked_error(&self.directory));
+        }
+        *state = LockState::Held(DirectoryLock::acquire(&self.directory, process)?);
+        self.is_taken_over.store(false, Ordering::Relaxed);
+        Ok(LockGuard { lock: Arc::clone(self), process })
+    }
+
+    /// Returns `true` if this is the directory's writer, as far as the last check could tell.
+    pub(super) fn is_held(&self) -> bool {
+        matches!(*self.state.lock(), LockState::Held(_)) && !self.is_taken_over.load(Ordering::Relaxed)
+    }
+
+    /// Fails if the lock was acquired and has since been lost or released. This precedes each change to the directory.
+    pub(super) fn check_held(&self) -> io::Result<()> {
+        self.check_takeover()?;
+        match &mut *self.state.lock() {
+            LockState::Unlocked => Ok(()),
+            LockState::Held(lock) => lock.check(&self.directory),
+            LockState::Released => {
+                Err(io::Error::other("the log was closed and its lock released; open it again"))
+            }
+        }
+    }
+
+    /// Fails if another writer has stored its token in `LOCK`, or in a file that has replaced it.
+    pub(super) fn check_takeover(&self) -> io::Result<()> {
+        self.detect_takeover(|lock| {
+            Ok(lock.finds_other_token(&lock.file.file, &self.directory)?
+                || lock.finds_other_lock_file(&self.directory)?)
+        })
+    }
+
+    /// Like [`check_takeover`](Self::check_takeover), but saves a system call by assuming that `LOCK` is the same file.
+    pub(super) fn check_token(&self) -> io::Result<()> {
+        self.detect_takeover(|lock| lock.finds_other_token(&lock.file.file, &self.directory))
+    }
+
+    /// Fails if an earlier check has found another writer. This makes no system call.
+    #[inline]
+    pub(super) fn check_known_takeover(&self) -> io::Result<()> {
+        if self.is_taken_over.load(Ordering::Relaxed) {
+            Err(taken_over_error(&self.directory))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn detect_takeover(&self, detect: impl FnOnce(&DirectoryLock) -> io::Result<bool>) -> io::Result<()> {
+        self.check_known_takeover()?;
+        if let LockState::Held(lock) = &*self.state.lock()
+            && detect(lock).map_err(unreadable_error)?
+        {
+            self.is_taken_over.store(true, Ordering::Relaxed);
+        }
+        self.check_known_takeover()
+    }
+}
 
 #[derive(Debug, Default)]
-pub(super) enum LockState {
+enum LockState {
     /// The lock has never been acquired.
     #[default]
     Unlocked,
@@ -36,10 +120,12 @@ pub(super) enum LockState {
 
 /// The locks on the directory and on `LOCK`.
 #[derive(Debug)]
-pub(super) struct DirectoryLock {
+struct DirectoryLock {
     /// The lock on the directory itself, or `None` if the file system cannot lock directories.
     directory: Option<FileLock>,
     file: FileLock,
+    file_id: FileId,
+    token: Token,
 }
 
 impl DirectoryLock {
@@ -88,17 +174,40 @@ impl DirectoryLock {
             let permissions = file_permissions(&file.file, directory).map_err(io_error("stat"))?;
             directory.file_permissions.get_or_init(|| permissions);
             directory.clear_sync_failure();
-            file.write_holder(directory).map_err(io_error("write"))?;
-            return Ok(DirectoryLock { directory: directory_lock, file });
+            let file_id = platform::id(&file.file).map_err(io::Error::from).map_err(io_error("stat"))?;
+            let token = Token::random();
+            file.write_holder(directory, &token).map_err(io_error("write"))?;
+            if directory.file_system().may_cache_stale_data() {
+                refresh_listing(directory);
+            }
+            return Ok(DirectoryLock { directory: directory_lock, file, file_id, token });
         }
         Err(locked_error(directory))
     }
 
+    /// Returns `true` if the lock file `file` has another writer's token.
+    ///
+    /// Damaged contents do not count. Another writer would overwrite them, and does not recover until it has done so.
+    fn finds_other_token(&self, file: &File, directory: &Directory) -> io::Result<bool> {
+        Ok(self.token.is_replaced_in(&read_content(file, directory)?))
+    }
+
+    /// Returns `true` if another writer has created a new `LOCK`, as it does if ours was removed or hard-linked.
+    fn finds_other_lock_file(&self, directory: &Directory) -> io::Result<bool> {
+        let read = |id| {
+            Ok(id != self.file_id && self.finds_other_token(&directory.open_file(NAME, false)?, directory)?)
+        };
+        match directory.file_id(NAME).and_then(read) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            result => result,
+        }
+    }
+
     /// Checks that this writer still owns the directory. If `LOCK` was removed while the directory lock
     /// excluded other writers, it is recreated.
-    pub(super) fn check(&mut self, directory: &Directory) -> io::Result<()> {
+    fn check(&mut self, directory: &Directory) -> io::Result<()> {
         if !directory.is_linked()? {
-            return Err(io::Error::other("the log directory was removed; restore it and open the log again"));
+            return Err(directory_removed_error());
         }
         match directory.is_same_file(NAME, &self.file.file) {
             Ok(true) => return Ok(()),
@@ -108,15 +217,28 @@ impl DirectoryLock {
         }
         let file = match directory.create_new_file(NAME) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(lock_lost_error()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(directory_removed_error()),
             result => result?,
         };
+        let file_id = platform::id(&file)?;
         match FileLock::try_lock(file, self.file.process) {
             Ok(file) => self.file = file,
             Err(TryLockError::WouldBlock) => return Err(lock_lost_error()),
             Err(TryLockError::Error(error)) => return Err(error),
         }
-        self.file.write_holder(directory)
+        self.file_id = file_id;
+        self.file.write_holder(directory, &self.token)
     }
+}
+
+/// Discards a cached listing of the directory, in which recovery would miss the older writer's last segments. gVisor
+/// keeps a listing until a file is created or removed from within the sandbox.
+///
+/// Errors are ignored, because a log must open on a full volume.
+fn refresh_listing(directory: &Directory) {
+    // After a crash, recovery deletes a file with this prefix.
+    let name = format!("{REMOVED_PREFIX}{NAME}");
+    let _ = directory.create_file(&name).map(drop).and_then(|()| directory.remove(&name));
 }
 
 /// Gives a new lock file the permissions of the log's checkpoints, which exist if the log is a snapshot or a
@@ -159,6 +281,19 @@ fn locked_error(directory: &Directory) -> Error {
     Error::Locked { directory: directory.display_path().to_owned(), pid: holder(directory) }
 }
 
+#[cold]
+fn taken_over_error(directory: &Directory) -> io::Error {
+    Error::TakenOver { directory: directory.display_path().to_owned() }.into()
+}
+
+fn unreadable_error(error: io::Error) -> io::Error {
+    io::Error::other(format!("cannot read the LOCK file ({error}); check the disk, and open the log again"))
+}
+
+fn directory_removed_error() -> io::Error {
+    io::Error::other("the log directory was removed; restore it and open the log again")
+}
+
 fn lock_lost_error() -> io::Error {
     io::Error::other(
         "the LOCK file was removed or replaced, so another writer may be using this directory; close the log \
@@ -172,14 +307,19 @@ fn is_linked(directory: &Directory) -> bool {
 
 /// Returns the process ID recorded in `LOCK`.
 fn holder(directory: &Directory) -> Option<u32> {
-    lock_file::holder(&read_content(&directory.open_file(NAME, false).ok()?).ok()?, &pid_namespace())
+    lock_file::holder(
+        &read_content(&directory.open_file(NAME, false).ok()?, directory).ok()?,
+        &pid_namespace(),
+    )
 }
 
-/// Reads up to [`BYTES`] bytes of the lock file.
-fn read_content(file: &File) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; BYTES];
-    let len = file.read_at(&mut bytes, 0)?;
-    bytes.truncate(len);
+/// Reads the current contents of the lock file. If it is too short, they are padded with zeros.
+fn read_content(file: &File, directory: &Directory) -> io::Result<[u8; BYTES]> {
+    if directory.file_system().may_cache_stale_data() {
+        platform::bypass_cache(file);
+    }
+    let mut bytes = [0; BYTES];
+    retry_on_intr(|| pread(file, &mut bytes, 0))?;
     Ok(bytes)
 }
 
@@ -199,18 +339,21 @@ impl FileLock {
 
     /// Records this process as the holder. In a new log, the record is synced before any other file is
     /// created.
-    fn write_holder(&self, directory: &Directory) -> io::Result<()> {
-        let previous = match read_content(&self.file) {
+    fn write_holder(&self, directory: &Directory, token: &Token) -> io::Result<()> {
+        let previous = match read_content(&self.file, directory) {
             // Overwriting a part of the block would have to read it.
-            Err(error) if is_bad_block(&error) => self.file.set_len(0).map(|()| Vec::new())?,
+            Err(error) if is_bad_block(&error) => self.file.set_len(0).map(|()| [0; BYTES])?,
             result => result?,
         };
-        let text = lock_file::content(self.process.pid(), &pid_namespace());
+        let text = lock_file::content(self.process.pid(), &pid_namespace(), token);
         self.file.write_all_at(text.as_bytes(), 0)?;
         self.file.set_len(text.len() as u64)?;
         if !previous.starts_with(lock_file::PREFIX.as_bytes()) {
             directory.sync_data(&self.file)?;
             directory.sync()?;
+        } else if directory.file_system().may_cache_stale_data() {
+            // An older writer elsewhere cannot see the token while it is only in this machine's cache.
+            directory.sync_data(&self.file)?;
         }
         Ok(())
     }
@@ -228,32 +371,18 @@ impl Drop for FileLock {
 
 /// The guard that a log holds while it is open for writing.
 #[derive(Debug)]
-pub(super) struct DiskLock {
-    lock_state: SharedLockState,
+pub(super) struct LockGuard {
+    lock: Arc<WriterLock>,
     process: ProcessGuard,
 }
 
-impl DiskLock {
-    /// Acquires both locks and stores them in `lock_state`.
-    pub(super) fn acquire(directory: &Directory, lock_state: &SharedLockState) -> Result<Self> {
-        let process = ProcessGuard::new();
-        let mut state = lock_state.lock();
-        // A second lock on the directory's own handle would succeed, and release the first when dropped.
-        if matches!(&*state, LockState::Held(lock) if lock.file.process.is_same_process()) {
-            return Err(locked_error(directory));
-        }
-        *state = LockState::Held(DirectoryLock::acquire(directory, process)?);
-        Ok(DiskLock { lock_state: Arc::clone(lock_state), process })
-    }
-}
-
-impl Drop for DiskLock {
+impl Drop for LockGuard {
     fn drop(&mut self) {
         // In a forked child, the mutex may be held by a thread that no longer exists.
         if self.process.is_same_process() {
-            *self.lock_state.lock() = LockState::Released;
+            *self.lock.state.lock() = LockState::Released;
         }
     }
 }
 
-impl StorageLock for DiskLock {}
+impl StorageLock for LockGuard {}

@@ -18,7 +18,7 @@ use crate::error::Result;
 pub(super) use directory::Directory;
 use file::{DiskFile, Extents, ensure_allocated, preallocate};
 use file_system::FileSystem;
-use lock::{DiskLock, LockState, SharedLockState};
+use lock::WriterLock;
 pub(crate) use locked_directory::LockedDirectory;
 pub(crate) use permissions::Permissions;
 
@@ -40,38 +40,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub struct DiskStorage {
     directory: Arc<Directory>,
-    /// The writer's lock, while a log is open for writing.
-    lock_state: SharedLockState,
+    lock: Arc<WriterLock>,
 }
 
 impl DiskStorage {
     pub(super) fn new(directory: Directory) -> Self {
-        DiskStorage { directory: Arc::new(directory), lock_state: SharedLockState::default() }
+        let directory = Arc::new(directory);
+        DiskStorage { lock: Arc::new(WriterLock::new(Arc::clone(&directory))), directory }
     }
 
     fn file_system(&self) -> FileSystem {
         self.directory.file_system()
     }
 
-    /// Fails if the writer lock was acquired and has since been lost or released.
-    fn check_lock(&self) -> io::Result<()> {
-        match &mut *self.lock_state.lock() {
-            LockState::Unlocked => Ok(()),
-            LockState::Held(lock) => lock.check(&self.directory),
-            LockState::Released => {
-                Err(io::Error::other("the log was closed and its lock released; open it again"))
-            }
-        }
-    }
-
     /// Returns `false` if a writer elsewhere could recycle a file that is open here. Copied records stay intact then,
     /// and further reads fail their checksums.
     fn may_map(&self) -> bool {
-        !self.file_system().may_be_stacked() || matches!(*self.lock_state.lock(), LockState::Held(_))
+        !self.file_system().may_be_stacked() || self.lock.is_held()
     }
 
     fn create_file(&self, name: &str) -> io::Result<File> {
-        self.check_lock()?;
+        self.lock.check_held()?;
         let file = self.directory.create_file(name)?;
         if self.file_system().overwrites_in_place() {
             file.lock_shared()?;
@@ -83,7 +72,7 @@ impl DiskStorage {
     fn preallocated_file(&self, file: File, extents: Extents) -> Arc<dyn StorageFile> {
         let file_system = self.file_system();
         let needs_zero_fill = file_system.benefits_from_zero_fill() && extents == Extents::Unwritten;
-        let file = DiskFile::new(file, Arc::clone(&self.directory), file_system.is_safe_for_mapped_writes());
+        let file = DiskFile::new(file, &self.directory, &self.lock, file_system.is_safe_for_mapped_writes());
         Arc::new(file.with_zero_fill(needs_zero_fill))
     }
 
@@ -125,7 +114,11 @@ impl Storage for DiskStorage {
     }
 
     fn lock(&self) -> Result<Box<dyn StorageLock>> {
-        Ok(Box::new(DiskLock::acquire(&self.directory, &self.lock_state)?))
+        Ok(Box::new(self.lock.acquire()?))
+    }
+
+    fn check_takeover(&self) -> io::Result<()> {
+        self.lock.check_takeover()
     }
 
     fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
@@ -144,11 +137,11 @@ impl Storage for DiskStorage {
             super::check_not_hard_linked(platform::links(&file)?)?;
         }
         // The file may have holes, so writing through a mapping could run out of space.
-        Ok(Arc::new(DiskFile::new(file, Arc::clone(&self.directory), false).with_mmap_reads(self.may_map())))
+        Ok(Arc::new(DiskFile::new(file, &self.directory, &self.lock, false).with_mmap_reads(self.may_map())))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.check_lock()?;
+        self.lock.check_held()?;
         self.directory.rename(from, to)
     }
 
@@ -157,7 +150,7 @@ impl Storage for DiskStorage {
         if !self.file_system().overwrites_in_place() {
             return Ok(None);
         }
-        self.check_lock()?;
+        self.lock.check_held()?;
         let file = self.directory.open_file(from, true)?;
         match file.try_lock() {
             Ok(()) if self.directory.is_same_file(from, &file)? => {}
@@ -182,13 +175,13 @@ impl Storage for DiskStorage {
     }
 
     fn share(&self, source: &dyn Storage, file: &dyn StorageFile, name: &str) -> io::Result<bool> {
-        self.check_lock()?;
+        self.lock.check_held()?;
         let (Some(source), Some(file)) = (source.os_directory(), file.os_file()) else { return Ok(false) };
         self.directory.share(source, file, name)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.check_lock()?;
+        self.lock.check_held()?;
         self.directory.remove(name)
     }
 

@@ -88,7 +88,8 @@ pub(crate) fn max_descriptors() -> usize {
 
 /// Returns the maximum size of a file that the process may write (`ulimit -f`).
 pub(crate) fn max_file_bytes() -> u64 {
-    getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX)
+    // gVisor refuses to preallocate a file of exactly the limit.
+    getrlimit(Resource::Fsize).current.map_or(u64::MAX, |limit| limit.saturating_sub(1))
 }
 
 /// Returns `true` if the process or the system has run out of file descriptors.

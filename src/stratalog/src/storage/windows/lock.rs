@@ -20,7 +20,7 @@ use super::directory::{Directory, check_is_file};
 use super::file::DiskFile;
 use super::sys::{self, FileId, has_code, retry};
 use crate::error::{Error, Result};
-use crate::storage::lock_file::{self, BYTES, NAME};
+use crate::storage::lock_file::{self, BYTES, NAME, Token};
 use crate::storage::{Access, StorageFile, StorageLock, os};
 use crate::sync::Mutex;
 
@@ -154,7 +154,7 @@ fn holder(path: &Path) -> Option<u32> {
 fn write_holder(file: &DiskFile, directory: &Directory) -> io::Result<()> {
     let mut previous = [0; BYTES];
     file.read_at(&mut previous, 0)?;
-    file.write_at(lock_file::content(os::pid(), NAMESPACE).as_bytes(), 0)?;
+    file.write_at(lock_file::content(os::pid(), NAMESPACE, &Token::random()).as_bytes(), 0)?;
     file.set_len(BYTES as u64)?;
     if !previous.starts_with(lock_file::PREFIX.as_bytes()) {
         file.sync()?;

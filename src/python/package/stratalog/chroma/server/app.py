@@ -163,6 +163,9 @@ class Api:
             if self._policy.token:
                 call.check_token(self._policy.token)
             self._store.directory.check_in_place()
+            # Liveness probes must keep passing, because a restart would take the log back.
+            if call.path.startswith("/api/v2/tenants"):
+                self._store.cache.check_takeover()
             # Receiving the body also lifts the limits of an anonymous `Connection`.
             async with asyncio.timeout(self._timeout), self._bodies.received(receive) as body:
                 return await self._route(call._replace(body=body))
