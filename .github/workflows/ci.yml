@@ -37,7 +37,20 @@ jobs:
           key: ${{ matrix.stages }}
       - if: matrix.stages == 'services'
         uses: taiki-e/install-action@cargo-deny
+      # One test mounts file systems in a user namespace, which Ubuntu forbids by default.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.stages }}
+
+  # The README's two commands, with the defaults of Docker.
+  container:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-24.04
+    container: rust:1.95
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo run -- demo
+      - run: cargo test
 
   disks:
     if: github.event_name != 'schedule'
@@ -105,6 +118,7 @@ jobs:
         command:
           - .ci/run mutants
           - .ci/run workspace
+          - ROUNDS=50 .ci/run environments
           - .ci/run disks soak scale
           - .ci/run extended portable cross wine
           - .ci/run browser parquet compare package release

@@ -1,8 +1,12 @@
 """Fixtures that provide each backend."""
 
 import os
+import re
 import subprocess
+import sys
+import tempfile
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -12,6 +16,25 @@ import pytest
 import stratalog
 
 TIMEOUT = 300
+
+LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) if sys.platform == "linux" else ()
+"""The version of the kernel, or nothing on another system."""
+
+FEATURES = {
+    "/proc/self/mem": os.path.exists("/proc/self/mem"),
+    "RssAnon": bool(LINUX) and "RssAnon:" in Path("/proc/self/status").read_text(),
+    "unique mount IDs": LINUX >= (6, 8),
+}
+"""What tests can use only in some environments. The answers must not come from the code under test."""
+
+
+def allows(feature: str, assertion: str) -> bool:
+    """Return whether an assertion can be checked here. If not, warn, or fail if ``ALL_ASSERTIONS`` is set."""
+    if not FEATURES[feature]:
+        message = f"a test does not check {assertion}, because this system lacks {feature}"
+        assert "ALL_ASSERTIONS" not in os.environ, message
+        warnings.warn(f"LEFT OUT: {message}", stacklevel=2)
+    return FEATURES[feature]
 
 
 def wait_until(condition: Callable[[], Any]) -> Any:
@@ -30,6 +53,12 @@ def files_containing(directory: Path, text: bytes) -> list[Path]:
             if text in path.read_bytes():
                 found.append(path)
     return found
+
+
+def store_other_token(log: Path) -> None:
+    """Overwrite ``LOCK`` in place, as a second writer does if it cannot see the first one's lock."""
+    with tempfile.TemporaryDirectory() as other, stratalog.Ingest(other), (log / "LOCK").open("r+b") as lock:
+        lock.write(Path(other, "LOCK").read_bytes())
 
 
 @contextmanager

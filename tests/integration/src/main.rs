@@ -13,3 +13,5 @@ mod hub;
 mod ingest;
 mod layering;
 mod log;
+
+testkit::limit_run_time!();

@@ -3,6 +3,7 @@
 
 pub mod clock;
 pub mod conformance;
+pub mod environment;
 pub mod faults;
 #[cfg(unix)]
 pub mod footprint;
@@ -10,9 +11,11 @@ pub mod forge;
 #[cfg(feature = "json")]
 pub mod frozen;
 pub mod many_segments;
+pub mod mirror;
 pub mod pull;
 pub mod records;
 pub mod shared_syncs;
+pub mod takeover;
 #[cfg(unix)]
 pub mod unprivileged;
 pub mod wrapped;

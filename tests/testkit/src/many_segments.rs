@@ -6,11 +6,6 @@ use std::sync::Arc;
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Durability, Maintenance, Options, StreamId};
 
-/// Returns a temporary directory, on tmpfs if available so that syncs are free.
-pub fn directory() -> tempfile::TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
-}
-
 /// Writes a log with one record per segment and no checkpoint, as a killed writer would leave it.
 pub fn fill(directory: &Path, segments: u64, record: impl Fn(u64) -> (StreamId, Vec<u8>)) {
     let memory = MemoryStorage::new();

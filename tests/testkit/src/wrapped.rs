@@ -126,6 +126,9 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> Storage for WrappedStorage<H, S> {
     fn lock(&self) -> Result<Box<dyn StorageLock>> {
         if self.hooks.lockless() { Ok(Box::new(NoLock)) } else { self.inner.lock() }
     }
+    fn check_takeover(&self) -> io::Result<()> {
+        self.inner.check_takeover()
+    }
     fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
         let mut entries = self.run("list", "", || self.inner.list())?;
         self.hooks.after_list(&mut entries);

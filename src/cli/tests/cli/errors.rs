@@ -1,5 +1,7 @@
 //! Argument parsing, error messages and exit codes.
 
+use testkit::environment::Feature;
+
 use crate::support::*;
 
 const READ_COMMANDS: [&str; 3] = ["cat", "tail", "stat"];
@@ -39,9 +41,12 @@ fn locked_log_rejects_writers_and_allows_readers() {
     let dir = tmp.arg("log");
     run_with(&format!("ingest --dir {dir}"), &numbered(0..3)).success();
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
-    let pid = std::process::id().to_string();
+    let mut message = "is open for writing in ".to_owned();
+    if Feature::ProcessIds.allows("the process ID in the error") {
+        message += &format!("process {}", std::process::id());
+    }
     for command in ["ingest", "recover"] {
-        run_with(&format!("{command} --dir {dir}"), &numbered(3..4)).fails_with(5, &pid);
+        run_with(&format!("{command} --dir {dir}"), &numbered(3..4)).fails_with(5, &message);
     }
     for command in READ_COMMANDS {
         run(&format!("{command} --dir {dir}")).success();

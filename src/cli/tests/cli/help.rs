@@ -3,6 +3,8 @@
 use std::fs;
 use std::process::Command;
 
+use testkit::environment::Feature;
+
 use crate::support::{CliOutput, TestDir, run};
 
 #[test]
@@ -12,7 +14,9 @@ fn bash_completes_a_flag() {
                     echo $COMPREPLY";
     let dir = TestDir::new();
     let script = dir.file("script", (run("completions bash").text() + complete).as_bytes());
-    assert_eq!(CliOutput::from(Command::new("bash").arg(script).output().unwrap()).text(), "--load-id\n");
+    if Feature::Bash.allows("what the script completes") {
+        assert_eq!(CliOutput::from(Command::new("bash").arg(script).output().unwrap()).text(), "--load-id\n");
+    }
 }
 
 #[test]

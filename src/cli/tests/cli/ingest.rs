@@ -210,10 +210,10 @@ fn write_failure_stops_later_batches_and_can_be_resumed() {
     for round in 0..testkit::sized(1, 5) {
         let dir = tmp.arg(&format!("log{round}"));
         let program = env!("CARGO_BIN_EXE_stratalog");
-        // With files limited to 1 MiB, no segment can hold the large record.
+        // With files limited to at most 1 MiB, depending on the shell's unit, no segment can hold the large record.
         let script =
             format!("ulimit -f 1024; exec {program} ingest {input} --dir {dir} --batch 3 --producers 4");
-        let output: CliOutput = Command::new("bash").arg("-c").arg(script).output().unwrap().into();
+        let output: CliOutput = Command::new("sh").arg("-c").arg(script).output().unwrap().into();
         let stderr = output.failure(1);
         assert!(
             stderr.contains(&format!("input:91 to 93: failed to create {dir}/"))
@@ -271,6 +271,7 @@ fn unsupported_formats_suggest_workaround() {
 }
 
 #[test]
+#[cfg_attr(target_os = "macos", ignore = "APFS accepts only UTF-8 in names")]
 fn non_utf8_file_name_is_accepted() {
     use std::os::unix::ffi::OsStrExt;
     let tmp = TestDir::new();

@@ -34,7 +34,7 @@ fn run_limited(line: &str) -> CliOutput {
 #[test]
 fn commands_handle_many_segments_with_64_descriptors() {
     let segments: u64 = testkit::sized(300, 2_000);
-    let tmp = many_segments::directory();
+    let tmp = tempfile::tempdir().unwrap();
     let dir = tmp.path().display();
     many_segments::fill(tmp.path(), segments, |n| (if n % 20 == 0 { SPARSE } else { DENSE }, record(n)));
     let sparse_ids =
@@ -62,7 +62,7 @@ fn commands_handle_many_segments_with_64_descriptors() {
 
 #[test]
 fn tail_does_not_leak_descriptors() {
-    let tmp = many_segments::directory();
+    let tmp = tempfile::tempdir().unwrap();
     let dir = tmp.path().display();
     let log = Options::new()
         .segment_bytes(64 << 10)

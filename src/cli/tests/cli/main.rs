@@ -26,3 +26,5 @@ mod support;
 mod terminal;
 mod time;
 mod unprivileged;
+
+testkit::limit_run_time!();

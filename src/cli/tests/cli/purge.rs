@@ -11,7 +11,10 @@ use crate::support::*;
 fn multi_segment_log(tmp: &TestDir) -> String {
     let dir = tmp.arg("log");
     append_lines(&log_from_one(&dir), "x", &bulk_records(1000));
-    run_with(&format!("ingest --dir {dir} --collection y"), &bulk_records(1000)).success();
+    // In a durable session, the number of witness frames would depend on the pauses between batches.
+    let options = stratalog::Options::new().durability(stratalog::Durability::Buffered(None));
+    let log = stratalog::ingest::IngestOptions::new().log(options).open(&dir).unwrap();
+    append_lines(&log, "y", &bulk_records(1000));
     dir
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use stratalog::ingest::{self, Ingest};
 use stratalog::{Batch, Error, Log, Options, Record, SeqId, StreamId, check};
 use testkit::conformance::{self, Backend};
+use testkit::environment::directory_on_other_file_system;
 use testkit::{remove_directory, sized};
 
 use crate::support::*;
@@ -300,7 +301,7 @@ fn check_copy(directory: &Path, records: &[Record]) -> Option<SeqId> {
 /// Returns a directory on the log's file system, where files are shared, and one on another if possible.
 fn destinations() -> Vec<tempfile::TempDir> {
     let same_fs = tempfile::tempdir().unwrap();
-    let other_fs = Path::new("/dev/shm").is_dir().then(|| tempfile::tempdir_in("/dev/shm").ok()).flatten();
+    let other_fs = directory_on_other_file_system("a snapshot that is copied");
     std::iter::once(same_fs).chain(other_fs).collect()
 }
 

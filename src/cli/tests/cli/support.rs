@@ -240,7 +240,8 @@ pub(crate) fn cursor(dir: &str, name: &str) -> (u64, u64, u64) {
 
 /// Sends a signal, by name.
 pub(crate) fn signal(child: &Child, name: &str) {
-    let status = Command::new("kill").arg(format!("-{name}")).arg(child.id().to_string()).status();
+    // The shell's builtin is used because minimal systems have no `kill` program.
+    let status = Command::new("sh").args(["-c", &format!("kill -{name} {}", child.id())]).status();
     assert!(status.unwrap().success());
 }
 
@@ -249,10 +250,11 @@ pub(crate) fn env_or(name: &str, default: u32) -> u32 {
     std::env::var(name).map_or(default, |value| value.parse().unwrap())
 }
 
-/// Returns the files under `dir` that contain `pattern`.
+/// Returns the names of the files in `dir` that contain `pattern`.
 pub(crate) fn files_containing(dir: &str, pattern: &str) -> Vec<String> {
-    let output = Command::new("grep").args(["-r", "-a", "-l", pattern, dir]).output().unwrap();
-    String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
+    let mut files = files(dir.as_ref());
+    files.retain(|_, content| String::from_utf8_lossy(content).contains(pattern));
+    files.into_keys().collect()
 }
 
 pub(crate) fn segment_count(dir: impl AsRef<Path>) -> usize {

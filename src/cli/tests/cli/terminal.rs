@@ -1,7 +1,7 @@
 //! Terminal output: progress bars and escaping of control characters.
 
-use std::io::Read;
-use std::os::fd::{AsFd, OwnedFd};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
 
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
@@ -14,20 +14,28 @@ fn frames(line: &str, columns: u16) -> Vec<String> {
     grantpt(&master).unwrap();
     unlockpt(&master).unwrap();
     let name = ptsname(&master, Vec::new()).unwrap().into_string().unwrap();
-    let terminal: OwnedFd = std::fs::File::options().read(true).write(true).open(name).unwrap().into();
+    let mut terminal = File::options().read(true).write(true).open(name).unwrap();
     let size = Winsize { ws_row: 24, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    tcsetwinsize(terminal.as_fd(), size).unwrap();
+    tcsetwinsize(&terminal, size).unwrap();
     let mut command = stratalog();
-    command.args(line.split_ascii_whitespace()).stdout(std::process::Stdio::null()).stderr(terminal);
+    command.args(line.split_ascii_whitespace()).stdout(std::process::Stdio::null());
+    command.stderr(terminal.try_clone().unwrap());
     // Progress bars are hidden if TERM is unset or "dumb".
     command.env("TERM", "xterm").env_remove("NO_COLOR");
     let mut child = command.spawn().unwrap();
-    // Close this process's copy of the terminal so that the read below can end.
-    drop(command);
-    let mut screen = Vec::new();
-    // The read fails once the child closes the terminal.
-    let _ = std::fs::File::from(master).read_to_end(&mut screen);
-    assert!(child.wait().unwrap().success());
+    // Not every system ends a read when the terminal is closed, so a NUL marks the end of the output.
+    let waiter = std::thread::spawn(move || {
+        let status = child.wait().unwrap();
+        terminal.write_all(b"\0").unwrap();
+        status
+    });
+    let mut screen = testkit::with_timeout(move || {
+        let mut screen = Vec::new();
+        BufReader::new(File::from(master)).read_until(0, &mut screen).unwrap();
+        screen
+    });
+    assert_eq!(screen.pop(), Some(0));
+    assert!(waiter.join().unwrap().success());
     let screen = String::from_utf8_lossy(&screen).into_owned();
     let frames = screen.split(['\r', '\n', '\u{1b}']).map(|frame| {
         match frame.split_once(|c: char| c.is_alphabetic()) {

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
+use testkit::environment::{Feature, in_mount_namespace};
 use testkit::unprivileged::{Sandbox, mode, set_mode};
 
 use crate::support::*;
@@ -142,15 +143,10 @@ fn log_can_be_mount_point_under_read_only_parent() {
             mount --bind state/bound state/bound
             mount -t tmpfs tmpfs state/volume
             mount -o remount,bind,ro state";
-        let mut command = Command::new("unshare");
-        if !rustix::process::geteuid().is_root() {
-            command.arg("--map-root-user");
-        }
-        command.args(["--mount", "sh", "-ec", &format!("{mounts}\n{script}"), PROGRAM]);
-        command.current_dir(tmp.path("")).output().map(CliOutput::from)
+        let mut command = in_mount_namespace(&format!("{mounts}\n{script}"));
+        command.arg(PROGRAM).current_dir(tmp.path("")).output().map(CliOutput::from)
     };
-    if !with_mounts("true").is_ok_and(|output| output.code == Some(0)) {
-        eprintln!("skipped: mount namespaces are not available");
+    if !Feature::MountNamespaces.allows("a log on a mount point") {
         return;
     }
     for dir in ["state/bound", "state/volume"] {

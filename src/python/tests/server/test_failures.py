@@ -16,7 +16,7 @@ from chromadb.errors import ChromaError, NotFoundError
 from stratalog.chroma.store import child
 from stratalog.chroma.store.child import Child
 
-from ..conftest import wait_until
+from ..conftest import store_other_token, wait_until
 from ..store.conftest import PROCESSES, TIMEOUT, connect, kill, refilled
 from ..store.workload import FULL_SIZE, contents, execute, operations, predict
 from .conftest import COLLECTIONS
@@ -221,3 +221,13 @@ def test_backup_under_load(serve, run, tmp_path):
         client.set_tenant(*scope)
         found = {int(id): fields[0] for id, fields in contents(client)["main"].items()}
         assert found == {number: [number] for number in range(max(count, len(found)))}
+
+
+def test_server_that_is_taken_over_refuses_requests_but_stays_alive(serve, data):
+    front = serve()
+    main = front.client().create_collection("main")
+    store_other_token(data / "log")
+    for call in (lambda: main.add(["a"], [[1.0]]), main.count):
+        with pytest.raises(ChromaError, match="two writers"):
+            call()
+    assert front.http.get("/healthz").status_code == 200

@@ -25,7 +25,7 @@ from stratalog.chroma.store.locks import FairLock
 from stratalog.chroma.store.ownership import locked
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, LockedError, RetryError
 
-from ..conftest import wait_until
+from ..conftest import allows, wait_until
 from ..test_secrets import POSTGRES
 from .conftest import TIMEOUT, connect, persistent, refilled, store_of, unapplied
 from .workload import FULL_SIZE, contents, execute, operations, predict
@@ -220,18 +220,21 @@ def anonymous_mib():
 
 def test_backlog_is_bounded_and_needs_no_memory(data):
     batches, dimension = (1000, 128) if FULL_SIZE else (40, 1024)
+    is_measured = allows("RssAnon", "the memory of the backlog")
     with unapplied(data, max_backlog=1000 * batches, timeout=0.1) as client:
         collection, vectors, samples = client.create_collection("main"), np.ones((1000, dimension), "f"), []
         for batch in range(batches):
             collection.add([f"{batch}-{k}" for k in range(1000)], vectors)
-            samples.append(anonymous_mib())
+            if is_measured:
+                samples.append(anonymous_mib())
         with pytest.raises(RetryError, match="not stored"):
             collection.add("more", vectors[0])
         client.create_collection("other").add("a", [1])
         assert client.backlog == 1000 * batches + 1
         with pytest.raises(RetryError, match="still to be applied"):
             collection.count()
-    assert min(samples[-5:]) - max(samples[: batches // 4]) < (15 if FULL_SIZE else 60)
+    if is_measured:
+        assert min(samples[-5:]) - max(samples[: batches // 4]) < (15 if FULL_SIZE else 60)
 
 
 def test_threads_create_delete_and_reset(data):

@@ -18,7 +18,7 @@ from stratalog.chroma.store.engine import Engine
 from stratalog.chroma.store.files import stamp_index
 from stratalog.chroma.store.state import Manifest
 
-from ..conftest import wait_until
+from ..conftest import allows, wait_until
 from .conftest import PROCESSES, TIMEOUT, connect, die, persistent, refilled, store_of, unapplied
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
@@ -120,13 +120,13 @@ def die_before_the_save(data):
 def test_kill_keeps_an_index_that_was_only_due(data, spawn):
     with connect(data) as client:
         client.create_collection("main", configuration=SAVES_OFTEN).add(list("abcdefg"), np.eye(7))
-    if not files.mount(data):
-        pytest.skip("telling a kill from a power cut needs Linux 6.8")
     with unapplied(data) as client:
         client.get_collection("main").upsert(list("abcdefg"), -np.eye(7))
     spawn(die_before_the_save, data).join(TIMEOUT)
     with connect(data) as client:
-        assert contents(client)["main"]["a"][0][0] == -1 and not store_of(client).filler.totals["repairs"]
+        assert contents(client)["main"]["a"][0][0] == -1
+        if allows("unique mount IDs", "that a kill is told from a power cut"):
+            assert not store_of(client).filler.totals["repairs"]
 
 
 def stop_the_clock(monkeypatch, data, then=lambda: None):

@@ -26,9 +26,9 @@ from stratalog.chroma.store import ownership, store
 from stratalog.chroma.store.directory import Directory
 from stratalog.chroma.store.ownership import OwnerInfo, current_owner
 from stratalog.chroma.store.streams import PRODUCER_SECONDS, Stream, claim
-from stratalog.errors import ClosedError, ConflictError, LockedError, ReopenError
+from stratalog.errors import ClosedError, ConflictError, LockedError, ReopenError, TakenOverError
 
-from ..conftest import wait_until
+from ..conftest import store_other_token, wait_until
 from .conftest import PROCESSES, TIMEOUT, connect, die, kill, refilled, store_of
 from .test_differential import Lengths
 from .workload import FULL_SIZE, contents, execute, operations, predict
@@ -482,3 +482,22 @@ def test_directory_that_was_away_briefly_can_be_opened_again(is_other_process, d
 def add_new(data):
     with connect(data) as client:
         client.get_collection("main").add("new", [2])
+
+
+@pytest.mark.parametrize("has_called", [False, True])
+def test_guest_does_not_take_the_log_back(has_called, owner, data):
+    process = owner()
+    with connect(data) as client:
+        main = client.create_collection("main")
+        store_other_token(data / "log")
+        lock = (data / "log/LOCK").read_bytes()
+        if has_called:
+            with pytest.raises(TakenOverError):
+                main.count()
+            process.kill()
+        process.stop.value = 1
+        process.join(TIMEOUT)
+        for _ in range(2):
+            with pytest.raises(TakenOverError, match="two writers"):
+                main.add(["a"], [[1.0]])
+    assert (data / "log/LOCK").read_bytes() == lock

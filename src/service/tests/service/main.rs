@@ -50,3 +50,5 @@ mod traces;
 mod unattended;
 mod unknown_fields;
 mod unprivileged;
+
+testkit::limit_run_time!();

@@ -1,7 +1,12 @@
 //! A service that cannot write is not ready, even if no client has tried to.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use stratalog::ingest::OperationRecord;
+use stratalog_service::chroma::ScoutLogsRequest;
+use stratalog_service::chroma::log_service_client::LogServiceClient;
+use testkit::takeover::store_other_token;
 use testkit::unprivileged::{Sandbox, set_mode};
 use testkit::wait_until;
 use tonic_health::pb::HealthCheckRequest;
@@ -28,6 +33,27 @@ async fn directory_that_becomes_read_only() {
         set_mode(sandbox.path("log"), mode);
         wait_until("the readiness changes", || http_get(status, "/readyz").ends_with("ready\n") == is_ready);
         assert_health(address, status, is_ready).await;
+    }
+}
+
+/// If the service exited, its supervisor would restart it, and it would take the log back.
+#[tokio::test(flavor = "multi_thread")]
+async fn service_that_is_taken_over_keeps_running_and_refuses_requests() {
+    for is_idle in [true, false] {
+        let log = TestLog::directory_only();
+        let output = temp_file("");
+        let (mut daemon, address, status) = Daemon::spawn_logged(&mut Daemon::command(&log), output.path());
+        let client = connect_with_deadline(address, Duration::from_secs(1));
+        store_other_token(&log.directory());
+        if !is_idle {
+            client.submit_embedding(testkit::stream(1), &OperationRecord::delete("a")).unwrap_err();
+        }
+        wait_until("the service notices", || http_get(status, "/readyz").contains("two writers"));
+        assert_health(address, status, false).await;
+        let request = ScoutLogsRequest { collection_id: new_id(), database_name: "default".into() };
+        let refusal = LogServiceClient::new(channel(address)).scout_logs(request).await.unwrap_err();
+        assert!(refusal.message().contains("two writers"), "{refusal}");
+        assert!(daemon.0.try_wait().unwrap().is_none());
     }
 }
 

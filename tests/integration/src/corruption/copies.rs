@@ -7,6 +7,8 @@ use std::path::Path;
 
 use stratalog::storage::{Access, DiskStorage, Storage};
 use stratalog::{Log, Maintenance, Record, SeqId};
+#[cfg(unix)]
+use testkit::environment::Feature;
 
 use super::support::{
     assert_intact, crashed_log, fill, flip_bit, frames, image, options, read_all, read_file, stream,
@@ -116,7 +118,9 @@ fn sparse_spare_is_allocated_before_use() {
     assert!(len >= 64 << 10);
     fs::remove_file(&spare).unwrap();
     fs::File::create(&spare).unwrap().set_len(len).unwrap();
-    assert_eq!(fs::metadata(&spare).unwrap().blocks(), 0);
+    if Feature::BlockCounts.allows("that the spare was sparse") {
+        assert_eq!(fs::metadata(&spare).unwrap().blocks(), 0);
+    }
     let log = options().open(dir.path()).unwrap();
     let allocated = fs::metadata(&spare).map_or(len, |metadata| metadata.blocks() * 512);
     assert!(allocated >= len, "{allocated} of {len} bytes have blocks");
@@ -148,8 +152,13 @@ fn sparse_file_is_allocated_when_recycled() {
     file.write_all_at(b"kept", 300_000).unwrap();
     drop(file);
     let storage = DiskStorage::existing(dir.path()).unwrap();
-    let Some(file) = storage.reuse("old", "new").unwrap() else { return };
-    assert!(fs::metadata(dir.path().join("new")).unwrap().blocks() * 512 >= 1 << 20);
+    let reused = storage.reuse("old", "new").unwrap();
+    let file = if Feature::Recycling.allows("that the file is reused and allocated") {
+        assert!(fs::metadata(dir.path().join("new")).unwrap().blocks() * 512 >= 1 << 20);
+        reused.unwrap()
+    } else {
+        storage.open("old", Access::Read).unwrap()
+    };
     let mut bytes = [0; 4];
     file.read_at(&mut bytes, 300_000).unwrap();
     assert_eq!(&bytes, b"kept");

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Durability, Error, Log, Options, Record};
@@ -262,22 +261,32 @@ fn remove_lock_file_under_load() {
 
 /// Backup tools create sparse files, and share blocks if the file system supports it.
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs GNU cp")]
 fn write_to_sparse_or_reflinked_copy_under_load() {
-    for flag in ["--sparse=always", "--reflink=auto"] {
+    // `fs::copy` shares blocks where it can.
+    for copy_file in [copy_sparse, |from: &Path, to: &Path| fs::copy(from, to).map(drop)] {
         run_rounds(|root, log, trigger_count| {
             let path = root.join("log");
             let copy = root.join("copy");
             let load = run_load(log, trigger_count, || {
-                // Files are created and removed concurrently, so `cp` may fail on some.
-                let output = Command::new("cp").args(["-r", flag]).args([&path, &copy]).output().unwrap();
-                assert!(copy.is_dir(), "{output:?}");
+                fs::create_dir(&copy).unwrap();
+                for entry in fs::read_dir(&path).unwrap().map(Result::unwrap) {
+                    // Files may vanish concurrently.
+                    let _ = copy_file(&entry.path(), &copy.join(entry.file_name()));
+                }
                 write_to_copy(&copy);
             });
             log.close().unwrap();
             assert_matches_load(&path, &load);
         });
     }
+}
+
+/// Copies a file, with a hole in place of the zeros at its end.
+fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+    let bytes = fs::read(from)?;
+    let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    fs::write(to, &bytes[..end])?;
+    fs::File::options().write(true).open(to)?.set_len(bytes.len() as u64)
 }
 
 /// Appends to the copy if it opens. It is not a consistent snapshot, so it may not.

@@ -35,5 +35,7 @@ mod recycled_files;
 mod repair;
 mod stale_frames;
 mod support;
+#[cfg(unix)] // On Windows, nothing else can write to LOCK.
+mod takeover;
 mod truncation;
 mod whole_log;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
 use stratalog::{CompactOptions, Error, Log, check};
+use testkit::environment::leave_out;
 use testkit::files;
 
 use super::support::{
@@ -274,16 +275,20 @@ fn shared_storage_can_be_locked_only_once() {
 #[cfg_attr(any(portable, not(target_os = "linux")), ignore = "needs /proc")]
 fn unsupported_directory_sync_names_file_system() {
     // procfs rejects fsync on directories.
-    let Ok(storage) = DiskStorage::existing(Path::new("/proc")) else { return };
-    let Err(error) = storage.sync_directory() else { return };
-    let text = error.to_string();
+    if fs::File::open("/proc").unwrap().sync_all().is_ok() {
+        return leave_out("the error", "this /proc can be synced");
+    }
+    let text = DiskStorage::existing("/proc").unwrap().sync_directory().unwrap_err().to_string();
     assert!(text.contains("proc") && text.contains("fsync") && text.contains("ext4"), "{text}");
 }
 
 #[test]
 fn unmappable_file_falls_back_to_positioned_reads() {
-    let Ok(storage) = DiskStorage::existing(Path::new("/sys/kernel/mm/transparent_hugepage")) else { return };
-    let Ok(file) = storage.open("enabled", Access::Read) else { return };
+    let directory = Path::new("/sys/devices/system/cpu");
+    if !directory.join("online").exists() {
+        return leave_out("a file that cannot be mapped", "there is no sysfs");
+    }
+    let file = DiskStorage::existing(directory).unwrap().open("online", Access::Read).unwrap();
     assert!(file.map(1).unwrap().is_none());
     let mut bytes = [0; 16];
     assert!(file.read_at(&mut bytes, 0).unwrap() > 0);

@@ -104,7 +104,12 @@ fn backlog_is_paced_while_the_log_is_written() {
     });
     let log = open(&options.compact_in_background(eager()), &storage);
     writer.set(log.stream("writer")).unwrap();
-    wait_until("the backlog is gone", || log.stats().compaction.freed_bytes > 13_500_000);
+    // On a slow machine, all copies together take longer than one wait may.
+    let is_done = || log.stats().compaction.freed_bytes > 13_500_000;
+    for copies in 1..=56 {
+        wait_until("the next copy starts", || is_done() || starts.lock().unwrap().len() >= copies);
+    }
+    assert!(is_done());
     log.close().unwrap();
     // The first pass copies 32 MiB, at 16 MiB a second.
     let longest_pause = starts.lock().unwrap().array_windows().map(|[first, next]| *next - *first).max();

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Durability, Log, Maintenance, ReadMode, Reader, SeqId};
+use testkit::environment::Feature;
 use testkit::wrapped::{HookedStorage, no_hook};
 use testkit::{
     batch, buffered_options, manual_options, mapped_files, open_files, payload, read_all, read_stream,
@@ -77,10 +78,11 @@ fn failed_mmap_falls_back_to_positioned_reads() {
 
 /// The lock stops a writer from recycling the file, and must not depend on an open descriptor.
 #[test]
-#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn mapping_holds_file_lock_without_descriptor() {
     let directory = tempfile::tempdir().unwrap();
     let storage = DiskStorage::create(directory.path()).unwrap();
+    // Only a writer maps files on every file system.
+    let _lock = storage.lock().unwrap();
     // A second handle stands in for another process.
     let other = DiskStorage::existing(directory.path()).unwrap();
     drop(storage.create("file", 8192).unwrap());
@@ -96,7 +98,9 @@ fn mapping_holds_file_lock_without_descriptor() {
         assert!(other.reuse("file", "next").unwrap().is_none(), "a mapped file was reused");
         drop(map);
     }
-    assert!(other.reuse("file", "next").unwrap().is_some());
+    if Feature::Recycling.allows("that the unmapped file is reused") {
+        assert!(other.reuse("file", "next").unwrap().is_some());
+    }
 }
 
 fn fill_with_maintenance(log: &Log, count: u64) -> SeqId {

@@ -17,7 +17,7 @@ const APPENDS_PER_THREAD: u64 = 50;
 
 #[test]
 fn concurrent_appends_are_durable_when_acknowledged() {
-    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let log = Options::new().open(dir.path()).unwrap();
     run_threads(THREADS, |id| {
         for n in 0..APPENDS_PER_THREAD {

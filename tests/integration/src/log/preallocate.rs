@@ -16,6 +16,8 @@ const LEN: u64 = (5 << 20) + 123;
 fn new_file_is_allocated_and_zeroed() {
     let directory = tempfile::tempdir().unwrap();
     let disk = DiskStorage::create(directory.path()).unwrap();
+    #[cfg(unix)]
+    let counts_blocks = testkit::environment::Feature::BlockCounts.allows("that the file is allocated");
     for len in [0, 1, 464, 4_096, 4_097, LEN] {
         let file = disk.create("file", len).unwrap();
         let mut bytes = vec![1; len as usize];
@@ -23,7 +25,7 @@ fn new_file_is_allocated_and_zeroed() {
         assert!(bytes.iter().all(|byte| *byte == 0));
         file.sync().unwrap();
         #[cfg(unix)] // The standard library does not report allocated space on Windows.
-        {
+        if counts_blocks {
             use std::os::unix::fs::MetadataExt;
             let allocated = fs::metadata(directory.path().join("file")).unwrap().blocks() * 512;
             assert!(allocated >= len, "{allocated} of {len} bytes are allocated");

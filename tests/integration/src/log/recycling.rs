@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use stratalog::storage::{DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, Record, SeqId};
+use testkit::environment::Feature;
 use testkit::{
     assert_clean, assert_clean_with, batch, is_recycled, open, payload, read_all, read_stream, segment_names,
     sized, small_options, stream,
@@ -80,15 +81,19 @@ fn freed_segments_are_reused() {
 }
 
 #[test]
-#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn freed_segments_are_reused_on_disk() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
     let up_to = append_range(&log, 1..200).unwrap();
     log.stream(stream(1)).purge(SeqId(up_to.0 - 100)).unwrap();
-    assert!(pool_size(&log) > 0);
+    let pooled = pool_size(&log);
     append_range(&log, 200..400).unwrap();
-    assert!(reused_segments(&DiskStorage::existing(directory.path()).unwrap()) > 0);
+    let reused = reused_segments(&DiskStorage::existing(directory.path()).unwrap());
+    if Feature::Recycling.allows("that files are reused") {
+        assert!(pooled > 0 && reused > 0, "{pooled} in the pool, {reused} reused");
+    } else {
+        assert_eq!((pooled, reused), (0, 0));
+    }
     assert_records(&read_all(&log), 200);
 }
 
@@ -122,7 +127,6 @@ fn referenced_records_never_change() {
 
 /// A borrowed record holds no reference itself; the reader pins the segment until it advances.
 #[test]
-#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn borrowed_record_never_changes() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
@@ -136,7 +140,7 @@ fn borrowed_record_never_changes() {
     append_range(&log, 1..200).unwrap();
     let mut reader = log.stream(stream(1)).read(..).unwrap();
     let borrowed = reader.next_ref().unwrap().unwrap();
-    assert!(fill_and_purge(200..400) + fill_and_purge(400..600) > 0);
+    let while_borrowed = fill_and_purge(200..400) + fill_and_purge(400..600);
     assert!(*borrowed.payload == payload(1, RECORD_BYTES)[..]);
     let owned = borrowed.to_record();
 
@@ -144,13 +148,15 @@ fn borrowed_record_never_changes() {
     let point = log.stream(stream(1)).purge_point().unwrap();
     assert_eq!(reader.next_ref().unwrap().unwrap().log_offset.0, point.log_offset.0 + 1);
     drop(reader);
-    assert!(fill_and_purge(600..800) + fill_and_purge(800..1000) > 0);
+    let while_owned = fill_and_purge(600..800) + fill_and_purge(800..1000);
+    if Feature::Recycling.allows("that files are reused") {
+        assert!(while_borrowed > 0 && while_owned > 0);
+    }
     assert!(owned.payload[..] == payload(1, RECORD_BYTES)[..]);
 }
 
 /// Only the follower's file locks protect these records.
 #[test]
-#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn follower_records_never_change() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
@@ -168,7 +174,9 @@ fn follower_records_never_change() {
         reuses += reused_segments(&DiskStorage::existing(directory.path()).unwrap());
         log.stream(stream(1)).purge(SeqId(log.committed().0 - 40)).unwrap();
     }
-    assert!(reuses > 0);
+    if Feature::Recycling.allows("that files are reused") {
+        assert!(reuses > 0);
+    }
     assert_records(&follower_records, 1);
 }
 

@@ -3,33 +3,12 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::process::Command;
 
 use stratalog::Log;
-use tempfile::TempDir;
+use testkit::mirror::Mirror;
 use testkit::{manual_options, wait_until};
 
 const RECORD_BYTES: usize = 20_000;
-
-/// A mirror of a directory, which is unmounted on drop.
-struct Mirror(TempDir);
-
-impl Mirror {
-    fn of(directory: &Path) -> Mirror {
-        let mirror = tempfile::tempdir().unwrap();
-        assert!(
-            Command::new("bindfs").arg("-r").args([directory, mirror.path()]).status().unwrap().success()
-        );
-        Mirror(mirror)
-    }
-}
-
-impl Drop for Mirror {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
-    }
-}
 
 #[test]
 #[ignore = "needs root and bindfs; run by .ci/run disks"]
@@ -39,10 +18,10 @@ fn records_of_a_remote_reader_never_change() {
     let queue = log.stream("queue");
     (0..3).for_each(|_| _ = queue.append([[1; RECORD_BYTES]]).unwrap());
     let mirror = Mirror::of(directory.path());
-    let follower = Log::open_read_only(mirror.0.path()).unwrap();
+    let follower = Log::open_read_only(mirror.path()).unwrap();
     let mut reader = follower.stream("queue").read(..).unwrap();
     let record = reader.next().unwrap().unwrap();
-    let segment = File::open(mirror.0.path().join("00000000000000000001.segment")).unwrap();
+    let segment = File::open(mirror.path().join("00000000000000000001.segment")).unwrap();
 
     for _ in 0..30 {
         queue.purge(queue.append([[2; RECORD_BYTES]]).unwrap().first_seq_id).unwrap();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use stratalog::storage::DiskStorage;
 use stratalog::{Durability, Error, Log, Maintenance, Options, check};
 #[cfg(unix)]
+use testkit::environment::directory_on_other_file_system;
 use testkit::unprivileged::{mode, set_mode};
 #[cfg(unix)]
 use testkit::wrapped::{HookedStorage, no_hook};
@@ -30,7 +31,8 @@ struct Fixture {
 impl Fixture {
     /// Returns fixtures with the backup on the log's file system and, if possible, on a different one.
     fn variants() -> impl Iterator<Item = Fixture> {
-        [tempfile::tempdir().unwrap()].into_iter().chain(tempfile::tempdir_in("/dev/shm")).map(|backups| {
+        let other = directory_on_other_file_system("a backup that is copied");
+        [tempfile::tempdir().unwrap()].into_iter().chain(other).map(|backups| {
             let logs = tempfile::tempdir().unwrap();
             let source = logs.path().join("log");
             let backup = backups.path().join("backup");

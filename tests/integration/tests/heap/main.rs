@@ -192,3 +192,5 @@ fn slow_subscriber_does_not_grow_heap() {
     drop(resume_tx);
     log.close().unwrap();
 }
+
+testkit::limit_run_time!();

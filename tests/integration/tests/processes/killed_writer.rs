@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, Options};
+use testkit::environment::Feature;
 use testkit::{assert_clean, fill, payload, read_all, small_options, stream};
 
 const TEST: &str = "killed_writer::acknowledged_records_survive";
@@ -51,6 +52,7 @@ fn acknowledged_records_survive() {
         return write_until_killed(directory.as_ref(), round);
     }
     let dir = tempfile::tempdir().unwrap();
+    let knows_holder = Feature::ProcessIds.allows("the process ID in the error");
     let mut reader = None;
     for round in 0..number("KILLS").unwrap_or(6) {
         let mut command = Command::new(env::current_exe().unwrap());
@@ -68,7 +70,8 @@ fn acknowledged_records_survive() {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(early_exit, None);
-        assert!(matches!(second_writer, Err(Error::Locked { pid, .. }) if pid == Some(child.id())));
+        let Err(Error::Locked { pid, .. }) = second_writer else { panic!("{second_writer:?}") };
+        assert!(pid.map_or(!knows_holder, |pid| pid == child.id()), "{pid:?}");
 
         let acknowledged = acks.last().unwrap_or(before_kill);
         let log = options(round).open(dir.path()).unwrap();

@@ -13,6 +13,8 @@ mod memory_maps;
 #[cfg(target_os = "linux")]
 mod resource_limits;
 #[cfg(target_os = "linux")]
+mod takeovers;
+#[cfg(target_os = "linux")]
 mod telemetry;
 mod tenant_deletion;
 #[cfg(target_os = "linux")]
@@ -57,3 +59,5 @@ fn close_releases_lock_while_processes_are_spawned() {
         results.into_iter().for_each(|result| result.unwrap());
     });
 }
+
+testkit::limit_run_time!();

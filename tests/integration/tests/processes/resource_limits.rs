@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Durability, Log, Maintenance, Options, ReadMode, Record, SeqId, SubscribeOptions};
+use testkit::environment::Feature;
 use testkit::{
     assert_clean, batch, buffered_options, many_segments, mapped_files, open_files, payload, read_stream,
     sampled_tests, small_options, stream, wait_until,
@@ -44,7 +45,7 @@ fn large_log_works_under_tight_limits(segments: u64) {
         let segments = env::var(SEGMENTS_VAR).unwrap().parse().unwrap();
         return PHASES.iter().find(|(name, _)| *name == phase).unwrap().1(&directory, segments);
     }
-    let directory = many_segments::directory();
+    let directory = tempfile::tempdir().unwrap();
     many_segments::fill(directory.path(), segments, |n| {
         (stream(u128::from(n % 2)), payload(n, RECORD_BYTES))
     });
@@ -84,8 +85,9 @@ fn read_and_measure(log: &Log, directory: &Path, segments: u64) -> (usize, usize
         assert_eq!(log.record(seq_id).unwrap().unwrap().seq_id, seq_id);
     }
     let usage = usage(directory);
-    // The portable build maps no file of a follower, so it keeps descriptors instead, if the process can spare them.
-    let may_keep_descriptors = cfg!(portable) && env::var(PHASE_VAR).is_err();
+    // A follower that maps no files keeps descriptors instead, if the process can spare them.
+    let may_keep_descriptors = env::var(PHASE_VAR).is_err()
+        && !Feature::FollowerMaps.allows("that a follower without a limit closes its files");
     let cached = if may_keep_descriptors { log.stats().open_segments } else { 0 };
     assert!(usage.0 <= 24 + cached, "{} descriptors", usage.0);
     assert!(
