@@ -40,6 +40,9 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 /// Dropping a future such as `next()`, for example in `tokio::select!`, loses no records. A read in progress
 /// belongs to the stream, and the next call returns its batch.
 ///
+/// The stream does not repeat a batch that it has yielded. If the work on that batch is cancelled and the loop starts
+/// again, [`acknowledge`](Self::acknowledge) fails. Beside a timer, therefore, select only on `next()`.
+///
 /// Dropping the stream does not move any cursor. A read in progress finishes in the background and keeps the
 /// log open until then, so close the log explicitly before reopening it.
 #[must_use = "streams do nothing unless polled"]
@@ -47,6 +50,8 @@ pub struct BatchStream {
     /// The pending read, or `None` once the stream has ended.
     next: Option<NextBatch>,
     position: SeqId,
+    /// The position at the last request for a batch. An acknowledgement covers only the records after it.
+    previous: SeqId,
     cursor: Option<Arc<PullCursor>>,
     calls: Arc<Calls>,
 }
@@ -59,6 +64,7 @@ impl BatchStream {
         let calls = Arc::<Calls>::default();
         BatchStream {
             position: pull.seq_id(),
+            previous: pull.previous,
             cursor: pull.cursor.clone(),
             next: Some(Box::pin(next_batch(pull, Arc::clone(&calls)))),
             calls,
@@ -71,20 +77,22 @@ impl BatchStream {
         self.position
     }
 
-    /// Marks the batches yielded so far as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
+    /// Marks the last batch as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
     ///
-    /// Unlike that call, this has no timeout other than the client's deadline. To stop in an outage, drop the future. After
-    /// its first poll, the batches stay acknowledged, and a later call saves them.
+    /// Call this before you poll the stream again. A poll asks for the next batch, even if it yields none.
+    ///
+    /// This has no timeout other than the client's deadline. To stop in an outage, drop the future. After its first poll,
+    /// the batch stays acknowledged, and a later call saves it.
     ///
     /// # Errors
     /// Returns the errors of [`Pull::acknowledge`].
     pub async fn acknowledge(&mut self) -> Result<()> {
-        self.acknowledge_through(self.position).await
+        self.acknowledge_batch(self.previous, self.position).await
     }
 
-    pub(crate) async fn acknowledge_through(&mut self, position: SeqId) -> Result<()> {
+    pub(crate) async fn acknowledge_batch(&mut self, previous: SeqId, position: SeqId) -> Result<()> {
         let cursor = PullCursor::require(self.cursor.as_ref())?;
-        if !cursor.acknowledge(position, self.next.is_none()) {
+        if !cursor.acknowledge(previous, position, self.next.is_none())? {
             return Ok(());
         }
         self.calls.save(Arc::clone(cursor), self.calls.interrupt()).await
@@ -95,7 +103,7 @@ impl BatchStream {
     /// If the future is dropped, the cursor may still advance. That never undoes a rollback or removal.
     ///
     /// # Errors
-    /// Returns the errors of [`Pull::acknowledge`].
+    /// Returns the errors of [`Pull::save`].
     pub async fn save(&mut self) -> Result<()> {
         let cursor = PullCursor::require(self.cursor.as_ref())?;
         if cursor.unsaved().is_none() {
@@ -169,6 +177,7 @@ impl Stream for BatchStream {
     type Item = Result<Vec<Record>>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.previous = self.position;
         let Some(next) = &mut self.next else { return Poll::Ready(None) };
         let result = ready!(next.as_mut().poll(context));
         self.next = None;

@@ -51,6 +51,8 @@ pub struct Pull {
     end: Option<SeqId>,
     limits: BatchLimits,
     position: SeqId,
+    /// The position at the last request for a batch. An acknowledgement covers only the records after it.
+    pub(super) previous: SeqId,
     finished: bool,
     /// Whether the last read found no records.
     is_caught_up: bool,
@@ -96,6 +98,7 @@ impl Pull {
             end,
             limits: options.limits,
             position: start,
+            previous: start,
             finished: end.is_some_and(|end| end <= start),
             is_caught_up: false,
             wait_error: None,
@@ -123,14 +126,18 @@ impl Pull {
     /// next call tries again. A timeout of zero instead fetches the records that exist, within the client's deadline.
     ///
     /// # Errors
-    /// Returns [`Error::Closed`] if the log is closed. A read error, such as
-    /// corruption, is reported after the records that precede it. On a local log, the next call continues past
-    /// it. If the records cannot be synced, the log is poisoned and every further call fails.
+    /// Returns [`Error::Closed`] if the log is closed. If the records cannot be synced, the log is poisoned and every
+    /// further call fails.
+    ///
+    /// Records that cannot be read, such as corrupt ones, are reported after the records that precede them. On a local
+    /// log, the next call continues past them, and the cursor passes them once you acknowledge a later record. To keep the
+    /// cursor before them, stop at the error.
     ///
     /// A consumer that started from a cursor fails with [`Error::Deleted`] once its stream has been deleted. It can
-    /// also return the errors of [`acknowledge`](Self::acknowledge).
+    /// also return the errors of [`save`](Self::save).
     pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<Record>> {
         let timeout = timeout.into();
+        self.previous = self.position;
         self.timeout = timeout.filter(|timeout| !timeout.is_zero());
         if timeout == Some(Duration::ZERO) {
             return self.read_or_save().map(Option::unwrap_or_default);
@@ -144,29 +151,34 @@ impl Pull {
         result
     }
 
-    /// Marks the batches returned so far as processed, so that the cursor may pass them.
+    /// Marks the last batch as processed, so that the cursor may pass it.
     ///
     /// This saves the cursor if the consumer has caught up, and about every 100 ms while it is behind, so it is cheap to
     /// call after each batch. After a crash, the consumer can receive that much work again, plus one batch.
     ///
-    /// It covers **all** earlier batches. If you cannot process one, retry it or stop, instead of going on to the next.
+    /// Call this before you ask for the next batch. An empty batch needs no acknowledgement, but may get one.
+    ///
+    /// To work on several batches at once, call the cursor's [`advance`](crate::StreamCursor::advance) instead. That
+    /// commits each time, so call it after a round of work, once every record up to its SeqId has been processed.
     ///
     /// This waits for a server as long as the last `next_batch` would have, so that a loop with a timeout can stop in an
     /// outage. A save that takes longer is logged and left to a later call, or fails if the range is finished.
     ///
     /// # Errors
     ///
+    /// * [`Error::Invalid`] if an earlier batch has not been acknowledged. To receive that batch again,
+    ///   [`save`](Self::save) and drop this consumer, and create a new one from the same cursor.
     /// * [`Error::Invalid`] if the consumer did not start from a cursor, or [`Error::ReadOnly`] if it cannot write.
     /// * [`Error::CursorReset`] if the cursor has been rolled back or removed, or [`Error::Deleted`] if its stream has
     ///   been deleted. A save never undoes these. To continue, create a new consumer.
     /// * Any other error of [`advance`](crate::StreamCursor::advance). The next save then tries again.
     pub fn acknowledge(&mut self) -> Result<()> {
-        self.acknowledge_through(self.position)
+        self.acknowledge_batch(self.previous, self.position)
     }
 
-    pub(crate) fn acknowledge_through(&mut self, position: SeqId) -> Result<()> {
+    pub(crate) fn acknowledge_batch(&mut self, previous: SeqId, position: SeqId) -> Result<()> {
         let cursor = PullCursor::require(self.cursor.as_ref())?;
-        if !cursor.acknowledge(position, self.is_caught_up || self.finished) {
+        if !cursor.acknowledge(previous, position, self.is_caught_up || self.finished)? {
             return Ok(());
         }
         let Some(deadline) = self.deadline() else { return cursor.save() };
@@ -187,7 +199,7 @@ impl Pull {
     /// three seconds, whatever the client's deadline.
     ///
     /// # Errors
-    /// Returns the errors of [`acknowledge`](Self::acknowledge).
+    /// Returns the errors of [`acknowledge`](Self::acknowledge), except that an unacknowledged batch is not an error.
     pub fn save(&mut self) -> Result<()> {
         let cursor = PullCursor::require(self.cursor.as_ref())?;
         Interrupt::soon_after(Some(Instant::now())).scope(|| cursor.save())

@@ -81,14 +81,22 @@ impl PullCursor {
         if cursor.hub.feed.is_read_only() { Err(Error::ReadOnly) } else { Ok(cursor) }
     }
 
-    /// Acknowledges the records through `position`, and returns whether a save is due. `is_drained` means that the
-    /// consumer has found nothing more to read. Non-blocking.
-    pub(super) fn acknowledge(&self, position: SeqId, is_drained: bool) -> bool {
+    /// Acknowledges the records after `previous` through `position`, and returns whether a save is due. `is_drained` means
+    /// that the consumer has found nothing more to read. Non-blocking.
+    pub(super) fn acknowledge(&self, previous: SeqId, position: SeqId, is_drained: bool) -> Result<bool> {
         let newest = self.hub.feed.newest(self.stream.id());
         let is_caught_up = is_drained || newest.is_none_or(|(newest, _)| newest <= position);
         let mut progress = self.progress.lock();
+        if previous > progress.acknowledged {
+            return Err(Error::Invalid(format!(
+                "cursor {:?} of stream {} cannot pass the batch after SeqId {}, which was not acknowledged before the next \
+                 one was requested; to receive it again, save and drop this consumer, and create a new one from the \
+                 same cursor",
+                self.name, self.stream, progress.acknowledged
+            )));
+        }
         progress.acknowledged = position;
-        position > progress.saved && (is_caught_up || progress.turn_start.elapsed() >= MAX_TURN)
+        Ok(position > progress.saved && (is_caught_up || progress.turn_start.elapsed() >= MAX_TURN))
     }
 
     /// Returns the acknowledged position, unless it has been saved. Non-blocking.

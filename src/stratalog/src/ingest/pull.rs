@@ -45,7 +45,8 @@ pub struct Pull {
 
 impl Pull {
     pub(super) fn new(raw: hub::Pull, collection: StreamName) -> Self {
-        let decoder = Decoder { collection, records: VecDeque::new(), position: raw.seq_id() };
+        let position = raw.seq_id();
+        let decoder = Decoder { collection, records: VecDeque::new(), position, previous: position };
         Pull { raw, decoder }
     }
 
@@ -57,23 +58,26 @@ impl Pull {
     /// # Errors
     /// Returns the errors of a [stream's `next_batch`](crate::Pull::next_batch). A record that cannot be decoded is
     /// reported as [`Error::NotARecord`] after the records that precede it, and the next call continues past it.
-    /// To skip it for good, acknowledge a later batch, or advance the cursor to the SeqId in the error.
+    /// The cursor passes it once you acknowledge a later record, or advance the cursor to the SeqId in the error.
     pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<LogRecord>> {
+        self.decoder.previous = self.decoder.position;
         if self.decoder.records.is_empty() {
             self.decoder.records = self.raw.next_batch(timeout)?.into();
         }
         self.decoder.next_batch()
     }
 
-    /// Marks the batches returned so far as processed, so that the cursor may pass them.
+    /// Marks the last batch as processed, so that the cursor may pass it.
     ///
-    /// This saves the cursor if the consumer has caught up, and about every 100 ms while it is behind. It covers **all**
-    /// earlier batches. If you cannot process one, retry it or stop, instead of going on to the next.
+    /// This saves the cursor if the consumer has caught up, and about every 100 ms while it is behind.
+    ///
+    /// Call this before you ask for the next batch, because it fails if an earlier batch has not been acknowledged. A
+    /// [stream's `acknowledge`](crate::Pull::acknowledge) describes how to work on several batches at once.
     ///
     /// # Errors
     /// Returns the errors of a [stream's `acknowledge`](crate::Pull::acknowledge).
     pub fn acknowledge(&mut self) -> Result<()> {
-        Ok(self.raw.acknowledge_through(self.decoder.position)?)
+        Ok(self.raw.acknowledge_batch(self.decoder.previous, self.decoder.position)?)
     }
 
     /// Saves the acknowledged position now, so that a stop repeats no acknowledged batch.
@@ -82,7 +86,7 @@ impl Pull {
     /// three seconds, whatever the client's deadline.
     ///
     /// # Errors
-    /// Returns the errors of [`acknowledge`](Self::acknowledge).
+    /// Returns the errors of [`acknowledge`](Self::acknowledge), except that an unacknowledged batch is not an error.
     pub fn save(&mut self) -> Result<()> {
         Ok(self.raw.save()?)
     }
@@ -136,25 +140,28 @@ impl BatchStream {
         self.decoder.position
     }
 
-    /// Marks the batches yielded so far as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
+    /// Marks the last batch as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
     ///
-    /// If the future is dropped after its first poll, the batches stay acknowledged, and a later call saves them.
+    /// Call this before you poll the stream again. A poll asks for the next batch, even if it yields none.
+    ///
+    /// If the future is dropped after its first poll, the batch stays acknowledged, and a later call saves it.
     ///
     /// # Errors
     /// Returns the errors of [`Pull::acknowledge`].
     pub async fn acknowledge(&mut self) -> Result<()> {
-        Ok(self.raw.acknowledge_through(self.decoder.position).await?)
+        Ok(self.raw.acknowledge_batch(self.decoder.previous, self.decoder.position).await?)
     }
 
     /// Saves the acknowledged position now, even if the stream has ended. See [`Pull::save`].
     ///
     /// # Errors
-    /// Returns the errors of [`Pull::acknowledge`].
+    /// Returns the errors of [`Pull::save`].
     pub async fn save(&mut self) -> Result<()> {
         Ok(self.raw.save().await?)
     }
 
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<LogRecord>>>> {
+        self.decoder.previous = self.decoder.position;
         if self.decoder.records.is_empty() {
             let Some(records) = ready!(futures_core::Stream::poll_next(Pin::new(&mut self.raw), context))
             else {
@@ -194,6 +201,8 @@ struct Decoder {
     /// The records that have been read but not returned.
     records: VecDeque<Record>,
     position: SeqId,
+    /// The position at the last request for a batch. An acknowledgement covers only the records after it.
+    previous: SeqId,
 }
 
 impl Decoder {
