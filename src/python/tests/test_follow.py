@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from stratalog import BatchIterator, Collection, Ingest, Records, connect, errors
+from stratalog import BatchIterator, Collection, Ingest, Log, Records, connect, errors
 
 from .conftest import TIMEOUT, service_process
 
@@ -279,6 +279,35 @@ def test_end_of_the_block_ends_a_task_that_is_waiting(ingest: Ingest) -> None:
         assert (await waiting, saved(notes)) == (None, 200)
 
     asyncio.run(asyncio.wait_for(main(filled(ingest)), TIMEOUT))
+
+
+@pytest.mark.parametrize("error", [errors.CorruptError, errors.DecodeError])
+def test_cursor_passes_an_unreadable_record_with_the_next_batch(tmp_path: Path, error: type[Exception]) -> None:
+    with Ingest(tmp_path) as ingest:
+        filled(ingest, 1)
+    with Log.open(tmp_path) as log:
+        log.stream("notes").append(b"not a record")
+    with Ingest(tmp_path) as ingest:
+        filled(ingest, 1)
+    if error is errors.CorruptError:
+        for segment in tmp_path.glob("*.segment"):
+            segment.write_bytes(segment.read_bytes().replace(b"not a record", b"NOT a record"))
+
+    async def main(notes: Collection) -> None:
+        async with notes.follow("c") as batches:
+            await take(batches)
+            with pytest.raises(error):
+                await anext(batches)
+            await anext(batches)
+        assert saved(notes) == 1
+        async with notes.follow("c") as batches:
+            with pytest.raises(error):
+                await anext(batches)
+            await take(batches)
+        assert saved(notes) == 3
+
+    with Ingest(tmp_path) as ingest:
+        asyncio.run(asyncio.wait_for(main(ingest.collection("notes")), TIMEOUT))
 
 
 def test_last_save_does_not_undo_a_rollback(ingest: Ingest, caplog: pytest.LogCaptureFixture) -> None:

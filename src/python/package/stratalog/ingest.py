@@ -315,12 +315,16 @@ class Collection(BaseStream):
         Pass ``advance_cursor=False`` if you save your work later, and advance the cursor yourself. An iterator
         that advances no cursor needs no block, and returns each batch only once.
 
+        A corrupt or undecodable record raises an error after the records that precede it. If you continue to
+        iterate, the iterator skips an undecodable record, and on a local log also a corrupt one. The cursor passes
+        that record once you acknowledge a later one. To keep the cursor before it, stop at the error.
+
         Raises:
             InvalidArgumentError: A loop asks for a batch before it has acknowledged the previous one.
             CursorResetError: A save has found the cursor rolled back or removed. Call ``follow`` again.
             DeletedError: ``start`` is a cursor, and the collection was deleted.
-            DecodeError: The next record is not an operation record. If you continue to iterate, it is skipped,
-                and the cursor passes it.
+            CorruptError: The next record is damaged.
+            DecodeError: The next record is not an operation record.
         """
         if advance_cursor is None:
             advance_cursor = isinstance(start, str)
