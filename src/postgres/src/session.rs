@@ -5,10 +5,12 @@
 //! configures and verifies its own process, and leaves no state behind.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 use std::time::SystemTime;
 
+use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use stratalog::ErrorKind;
 use stratalog::ingest::Error;
@@ -279,14 +281,27 @@ impl Session {
         let checked = if query.writes { check.params(self.server_time(check.deadline)) } else { Vec::new() };
         let params: Vec<_> = query.params.iter().chain(&checked).map(|param| param.typed().0).collect();
         self.busy_process.set(self.own_process);
-        let (rows, identity) =
-            tokio::join!(biased; client.query(&statement, &params), client.query(&identify, &[]));
+        let mut rows = Vec::new();
+        let fetch = async {
+            let mut stream = pin!(client.query_raw(&statement, params).await?);
+            while let Some(row) = stream.try_next().await? {
+                rows.push(row);
+            }
+            Ok(())
+        };
+        let (result, identity) = tokio::join!(biased; fetch, client.query(&identify, &[]));
         if let Ok(identity) = &identity {
             self.busy_process.set(None);
             // The write may have failed only because the server's clock has jumped.
             identity.iter().for_each(|row| self.read_clock(row));
         }
-        let rows = rows.map_err(|error| check.failure(error))?;
+        match result {
+            Ok(()) => {}
+            // Every write returns a row, and the server commits only when it gets to the Sync message that follows. See
+            // <https://www.postgresql.org/docs/current/protocol-flow.html#PROTOCOL-FLOW-EXT-QUERY>.
+            Err(error) if query.writes && !rows.is_empty() => return Err(Failure::during_commit(error)),
+            Err(error) => return Err(check.failure(error)),
+        }
         if query.writes {
             self.check_commit(Some(identity))?;
         } else {
@@ -388,7 +403,7 @@ impl Session {
             self.connection.client.query_typed(&sql, &params),
             // The chained transaction keeps a pooler from switching processes before the identity query. If
             // an earlier statement has failed, this is a rollback.
-            self.run("commit and chain"),
+            self.connection.client.batch_execute("commit and chain"),
             self.query_identity(),
             self.run("rollback"),
         );
@@ -397,7 +412,7 @@ impl Session {
         }
         let rows = rows?;
         checked.map_err(|error| check.failure(error))?;
-        commit?;
+        commit.map_err(Failure::during_commit)?;
         self.check_commit(identity)?;
         Ok(rows)
     }

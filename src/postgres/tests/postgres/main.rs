@@ -12,6 +12,7 @@
 mod administration;
 mod append;
 mod clocks;
+mod commits;
 mod connect;
 mod corruption;
 mod costs;
