@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use stratalog::ingest::{Error, Result};
-use stratalog::internal::{Cancellation, Epoch, as_waker};
+use stratalog::internal::{Cancellation, Epoch, as_waker, causes_resend};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
 use stratalog_proto::{INSTANCES_HEADER, epoch, status};
@@ -464,8 +464,8 @@ impl SubmitStream {
             }),
         };
         if let Err(error) = &result
-            && (matches!(error.kind(), ErrorKind::Reopen | ErrorKind::Stop)
-                || is_reported && matches!(error, Error::Unreachable { .. } | Error::OutcomeUnknown { .. }))
+            && is_reported
+            && causes_resend(error)
         {
             self.last_error = error.to_string();
             if let (Some(batch), Error::Unreachable { .. }) = (self.in_flight.front_mut(), error) {

@@ -37,6 +37,14 @@ impl QueuedBatch {
         expiry.map_or(self.deadline, |expiry| self.deadline.min(expiry.into()))
     }
 
+    /// If the batch comes from a client of the service, cancels all unwritten batches of its stream, which the client then
+    /// sends again in order. Only such a client has an epoch.
+    pub(super) fn leave_to_resend(&self) {
+        if self.cancellation.epoch().is_some() {
+            self.cancellation.cancel();
+        }
+    }
+
     /// Converts the batch's outcome in the collection `id` into the result for its caller.
     pub(super) fn result(&self, id: StreamId, outcome: Option<(Outcome, SeqId)>) -> Result<Appended> {
         let (outcome, seq_id) = outcome.ok_or_else(|| decode_error("an append result"))?;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{CollectionStatus, Error, Result};
-use stratalog::internal::{Cancellation, as_waker};
+use stratalog::internal::{as_waker, causes_resend, error_for_client};
 use stratalog::{Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{self, Instant};
@@ -45,6 +45,8 @@ pub(crate) struct AppendQueue {
 struct State {
     waiting: Waiting,
     is_dispatching: bool,
+    /// When an append last found that the database had lost records.
+    loss_found_at: Option<Instant>,
 }
 
 impl AppendQueue {
@@ -52,7 +54,11 @@ impl AppendQueue {
     pub(crate) fn new(store: Arc<Store>, size_limit: Option<u64>) -> Self {
         AppendQueue {
             pipeline: Pipeline::new(store.database.pool.capacity.div_ceil(2)),
-            state: Mutex::new(State { waiting: Waiting::new(size_limit), is_dispatching: false }),
+            state: Mutex::new(State {
+                waiting: Waiting::new(size_limit),
+                is_dispatching: false,
+                loss_found_at: None,
+            }),
             store,
         }
     }
@@ -119,6 +125,7 @@ impl AppendQueue {
     ) {
         let deadline = group.iter().map(Part::deadline).min().unwrap_or_else(Instant::now);
         let known = *self.store.last_append.lock();
+        self.cancel_batches_from_before_loss(&group);
         // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
         // a cancelled batch, so a delayed first attempt could still write that batch.
         let query = |caller, number| statement::query(&group, permit.is_some(), caller, number, known);
@@ -150,6 +157,16 @@ impl AppendQueue {
         self.finish(finished, turn);
     }
 
+    /// Makes the service's clients resend the batches that were queued before a loss was found.
+    ///
+    /// The service has checked those batches against the lost state. It checks again after the commit, but a client that is
+    /// resending an earlier batch would never receive that result.
+    fn cancel_batches_from_before_loss(&self, group: &[Part]) {
+        let Some(found_at) = self.state.lock().loss_found_at else { return };
+        let batches = group.iter().flat_map(|part| &part.batches);
+        batches.filter(|batch| batch.queued_at <= found_at).for_each(QueuedBatch::leave_to_resend);
+    }
+
     /// Lets a part that was skipped wait for its lock alone. If many are doing so, it joins a later group instead, to leave
     /// connections for other work.
     fn spawn_lock_wait(self: &Arc<Self>, part: Part) {
@@ -174,6 +191,8 @@ impl AppendQueue {
     fn decode(&self, response: &Response, known: (StreamId, SeqId)) -> Result<Outcomes> {
         let outcomes = response.outcomes()?;
         if let [(Outcome::RecordsLost(previous), _)] = outcomes[..] {
+            // This comes first, so that a group that no longer names the lost record sees the time.
+            self.state.lock().loss_found_at = Some(Instant::now());
             // The loss is reported once, because a service must go on to serve its other clients.
             *self.store.last_append.lock() = (known.0, SeqId(previous));
             return Err(LogError::Diverged { seq_id: known.1, previous: SeqId(previous) }.into());
@@ -205,10 +224,9 @@ impl AppendQueue {
     /// Lets the next batches of the parts' collections proceed, and hands out the results.
     fn finish(self: &Arc<Self>, parts: Vec<(Part, Result<Outcomes>)>, turn: Option<Turn>) {
         for (part, result) in &parts {
-            if let Err(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }) = result {
+            if result.as_ref().is_err_and(|error| causes_resend(&error_for_client(error.clone()))) {
                 // A client of the service resends these batches, so its later ones must not overtake them.
-                let tokens = part.batches.iter().map(|batch| &batch.cancellation);
-                tokens.filter(|token| token.epoch().is_some()).for_each(Cancellation::cancel);
+                part.batches.iter().for_each(QueuedBatch::leave_to_resend);
             }
         }
         self.update(|waiting| parts.iter().for_each(|(part, _)| waiting.finish(part)));

@@ -25,6 +25,7 @@ mod libpq;
 mod polls;
 mod pooler;
 mod quorum;
+mod resends;
 mod restores;
 mod retention;
 mod schema;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, FuturesOrdered};
 use stratalog::ingest::{Error, PendingAppend, RecordView};
-use stratalog::internal::{AppendOptions, Cancellation};
+use stratalog::internal::{AppendOptions, Cancellation, causes_resend, error_for_client};
 use stratalog::{Appended, Batch, Condition, Error as LogError, LogOffset, ProducerId, StreamId, StreamName};
 use stratalog_proto::record::from_wire;
 use stratalog_proto::status;
@@ -221,9 +221,9 @@ async fn enqueue_received(
     drop(memory);
     // The client resends such a batch, so no later one may overtake it.
     let error = pending.as_ref().err().and_then(status::from_status);
-    let is_unanswered = matches!(error, Some(Error::Unreachable { .. } | Error::OutcomeUnknown { .. }));
+    let will_be_resent = error.as_ref().is_some_and(causes_resend);
     let is_sent = tx.send(InFlight { pending, deadline, received: time }).await.is_ok();
-    if !is_sent || is_unanswered && token.epoch().is_some() {
+    if !is_sent || will_be_resent && token.epoch().is_some() {
         return Err(Error::Log(LogError::Cancelled).into());
     }
     Ok(())
@@ -301,15 +301,8 @@ fn submit_batch(
     state.ingest.collection(collection).submit((&batch, &options)).map_err(append_error)
 }
 
-/// PostgreSQL fails one append after it has lost the service's previous one, which may have been any client's.
 fn append_error(error: Error) -> RpcError {
-    RpcError::Backend(match error {
-        Error::Log(LogError::Diverged { .. }) => Error::Unreachable {
-            address: "the service's database".to_owned(),
-            reason: "it has just been restored".to_owned(),
-        },
-        error => error,
-    })
+    RpcError::Backend(error_for_client(error))
 }
 
 fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<AppendOptions> {

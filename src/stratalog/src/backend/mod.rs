@@ -11,6 +11,7 @@ mod feed;
 mod lists;
 mod local;
 mod repeats;
+mod resend;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,6 +23,7 @@ pub(crate) use feed::CachedFeed;
 pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
 pub(crate) use lists::{answer_all, cursor_state};
 pub(crate) use local::LocalBackend;
+pub use resend::{causes_resend, error_for_client};
 
 pub use crate::batch::AppendOptions;
 pub use crate::hub::Interrupt;
