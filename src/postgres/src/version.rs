@@ -4,6 +4,8 @@ use stratalog::ingest::Error;
 
 use crate::failure::Failure;
 
+/// Clients refuse a log with any other version, even while they are running. The version therefore changes only if an older
+/// client would misbehave on the new schema. Correcting a function, or adding a table that such a client can ignore, keeps it.
 pub(crate) const VERSION: i32 = 1;
 
 /// Checks the version of a log that is already open.

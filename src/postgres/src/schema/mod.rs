@@ -17,7 +17,7 @@ use crate::query::{Query, params};
 use crate::session::{ConnectConfig, Session};
 use crate::version::VERSION;
 
-/// The files in the order of their dependencies. Any change to them requires a new [`VERSION`].
+/// The files in the order of their dependencies. [`VERSION`] says which changes to them require a new version.
 const SCHEMA: &str = concat!(
     include_str!("tables.sql"),
     include_str!("clock.sql"),

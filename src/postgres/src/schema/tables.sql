@@ -72,7 +72,11 @@ create table batches (
     -- Whether the rows with this timestamp may hold more than one batch.
     is_group boolean not null,
     primary key (collection, first_offset)
-) with (autovacuum_vacuum_scale_factor = 0.05, toast.autovacuum_vacuum_scale_factor = 0.05);
+) with (
+    autovacuum_vacuum_scale_factor = 0.05, toast.autovacuum_vacuum_scale_factor = 0.05,
+    -- With its default delay, autovacuum frees the space of purged records more slowly than a busy log fills it.
+    autovacuum_vacuum_cost_delay = 0, toast.autovacuum_vacuum_cost_delay = 0
+);
 alter table batches alter records set storage external;
 create index batches_by_time on batches (log_micros);
 

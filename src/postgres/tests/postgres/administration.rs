@@ -15,7 +15,7 @@ use crate::support::{
 const DEADLINE: Duration = Duration::from_secs(2);
 
 /// Inserts, updates and deletes rows throughout a new log.
-fn exercise(log: &Ingest) {
+pub(crate) fn exercise(log: &Ingest) {
     log.admin().fence();
     let seq_ids = log.submit_embeddings(A, &["a", "b"].map(record)).unwrap();
     log.collection(A).set_attribute("key", "value").unwrap();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use stratalog::ingest::OperationRecord;
 use stratalog::{CompactOptions, LogOffset, Retention, SeqId};
 
+use crate::administration::exercise;
 use crate::support::{
     collection, connect_with_deadline, direct_address as address, open, options, record, schema, seq_id, sql,
 };
@@ -32,7 +33,10 @@ fn schema_matches_version_1() {
     let code = text.lines().filter(|line| !line.trim().starts_with("--"));
     let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
     let checksum = crc32fast::hash(words.join(" ").as_bytes());
-    assert_eq!(checksum, 1565518166, "a change to the schema needs a new version and a migration");
+    assert_eq!(
+        checksum, 3932565031,
+        "existing logs need an upgrade; see docs/compatibility.md for its two kinds"
+    );
 
     let schema = schema();
     open(&schema).submit_embedding(collection(1), &OperationRecord::delete("a")).unwrap();
@@ -76,6 +80,42 @@ fn open_handle_stops_writing_when_the_version_rises() {
     }
     monitor.admin().check_ready().unwrap_err();
     assert_eq!(contents(&schema), before);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn clients_keep_working_after_a_compatible_upgrade() {
+    let schema = schema();
+    let running = open(&schema);
+    // The handle's sessions prepare their statements against the old definitions.
+    running.submit_embedding(collection(9), &record("a")).unwrap();
+    running.delete_log(collection(9)).unwrap();
+    let definition =
+        sql(&address(), &format!("select pg_get_functiondef('{schema}.append_batches'::regproc)"));
+    let replacement = definition.replace("\nbegin\n", "\nbegin insert into added select unnest(targets);\n");
+    sql(
+        &address(),
+        &format!("set local search_path = {schema}; create table added (id uuid); {replacement}"),
+    );
+
+    exercise(&running);
+    open(&schema).submit_embedding(collection(3), &record("a")).unwrap();
+    let appended = sql(&address(), &format!("select distinct id from {schema}.added order by id"));
+    assert_eq!(appended, format!("{}\n{}", collection(1), collection(3)));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn vacuum_of_records_is_not_throttled() {
+    let schema = schema();
+    open(&schema);
+    // Large values are in a TOAST table, which has its own settings.
+    let query = format!(
+        "select 'autovacuum_vacuum_cost_delay=0' = any(part.reloptions)
+        from pg_class main join pg_class part on part.oid in (main.oid, main.reltoastrelid)
+        where main.oid = '{schema}.batches'::regclass"
+    );
+    assert_eq!(sql(&address(), &query), "t\nt");
 }
 
 /// Creates a role without privileges and returns its name and address.

@@ -2005,7 +2005,7 @@ CREATE TABLE stratalog.batches (
     records bytea NOT NULL,
     is_group boolean NOT NULL
 )
-WITH (autovacuum_vacuum_scale_factor='0.05', toast.autovacuum_vacuum_scale_factor='0.05');
+WITH (autovacuum_vacuum_scale_factor='0.05', autovacuum_vacuum_cost_delay='0', toast.autovacuum_vacuum_scale_factor='0.05', toast.autovacuum_vacuum_cost_delay='0');
 ALTER TABLE ONLY stratalog.batches ALTER COLUMN records SET STORAGE EXTERNAL;
 
 
