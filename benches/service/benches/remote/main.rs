@@ -15,6 +15,7 @@ mod server;
 #[allow(dead_code, reason = "other benchmarks share the module")]
 #[path = "../support/mod.rs"]
 mod support;
+mod sustained;
 mod workload;
 
 use std::thread;
@@ -99,6 +100,9 @@ fn main() -> Result<()> {
     }
     if let Some(workload) = args.postgres.round_of {
         return args.postgres.print_round(workload);
+    }
+    if let Some(rate) = args.postgres.sustain {
+        return args.postgres.record_sizes(rate);
     }
     if args.postgres.only.is_empty() && support::postgres_log("").is_none() {
         return compare_with_redis(args.rounds);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::support::median;
+use crate::sustained;
 use crate::workload::{self, Workload};
 
 #[derive(clap::Args)]
@@ -25,6 +26,14 @@ pub(crate) struct Options {
     /// Write the rounds on PostgreSQL to this file
     #[arg(long)]
     csv: Option<PathBuf>,
+    /// Append this many MiB a second beside a purging consumer, and print the size of the database over time as CSV
+    #[arg(
+        long,
+        value_name = "MIB",
+        value_parser = clap::value_parser!(u32).range(1..),
+        conflicts_with_all = ["only", "baseline", "csv", "rounds"]
+    )]
+    pub(crate) sustain: Option<u32>,
     /// Run one round, and print its values
     #[arg(long, hide = true, value_parser = workload::find)]
     pub(crate) round_of: Option<Workload>,
@@ -40,6 +49,11 @@ impl Options {
             println!("{value:.3}");
         }
         Ok(())
+    }
+
+    /// Appends `rate` MiB a second, and prints the size of the database over time.
+    pub(crate) fn record_sizes(&self, rate: u32) -> Result<()> {
+        sustained::run(rate, Duration::from_secs(self.seconds), std::io::stdout())
     }
 
     /// Runs every selected workload, and prints a table of the medians.
