@@ -231,3 +231,4 @@ def test_server_that_is_taken_over_refuses_requests_but_stays_alive(serve, data)
         with pytest.raises(ChromaError, match="two writers"):
             call()
     assert front.http.get("/healthz").status_code == 200
+    assert front.http.get("/api/v2/healthcheck").status_code == 500

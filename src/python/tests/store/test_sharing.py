@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import select
 import shutil
 import signal
 import socket
@@ -484,16 +485,19 @@ def add_new(data):
         client.get_collection("main").add("new", [2])
 
 
-@pytest.mark.parametrize("has_called", [False, True])
-def test_guest_does_not_take_the_log_back(has_called, owner, data):
+@pytest.mark.parametrize("end", ["closed", "killed", "killed after a call"])
+def test_guest_does_not_take_the_log_back(end, owner, data):
     process = owner()
     with connect(data) as client:
         main = client.create_collection("main")
         store_other_token(data / "log")
         lock = (data / "log/LOCK").read_bytes()
-        if has_called:
+        if end == "killed after a call":
             with pytest.raises(TakenOverError):
                 main.count()
+        if end == "killed":
+            assert select.select([client._link._idle[-1].socket], [], [], TIMEOUT)[0]
+        if end != "closed":
             process.kill()
         process.stop.value = 1
         process.join(TIMEOUT)

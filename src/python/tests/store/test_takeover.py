@@ -2,6 +2,8 @@
 
 import pytest
 import stratalog
+from stratalog.chroma.store.directory import Directory
+from stratalog.chroma.store.ownership import OwnerInfo
 from stratalog.errors import TakenOverError
 
 from ..conftest import store_other_token, wait_until
@@ -35,3 +37,13 @@ def test_client_leaves_the_log_and_the_cache_to_the_second_writer(data):
             call()
     assert read_files() == before
     assert list(refilled(data)["main"]) == ["in the backlog"]
+
+
+def test_backup_does_not_stop_an_owner_in_a_sandbox(data, run, tmp_path):
+    with connect(data) as client:
+        client.create_collection("main").add(["a"], [[1.0]])
+    lock = (data / "log/LOCK").read_bytes()
+    with OwnerInfo(pid=1, network="net:[1]").published(Directory(data)):
+        run("backup", tmp_path / "backup")
+    assert (data / "log/LOCK").read_bytes() == lock
+    assert list(refilled(tmp_path / "backup")["main"]) == ["a"]

@@ -8,7 +8,7 @@ asks the log whether it has that append, and repeats the call only if it does no
 first, which lets a guest count the crashes that its call may have caused.
 
 If a process that cannot see the lock takes the log over, the owner keeps its lock and fails every call. It also
-sends that error to its guests when it leaves, so that none of them takes the log back.
+sends that error to its idle guests, so that none of them takes the log back when it leaves.
 """
 
 from __future__ import annotations
@@ -259,6 +259,8 @@ class Owner:
                     target=self._serve, args=[guest], name="stratalog-guest", daemon=True
                 ).start()
             except TimeoutError:
+                if not self._is_leaving and self._find_takeover():
+                    self._give_notice()  # This process may be killed before it closes.
                 with suppress(OSError, RuntimeError):
                     # The store also stops if the directory is away only briefly.
                     store = getattr(self, "store", None)

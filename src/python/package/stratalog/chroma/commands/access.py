@@ -14,7 +14,7 @@ from ..store.catalog import Catalog
 from ..store.directory import Directory
 from ..store.files import SQLITE, empty, has_contents, sync_path
 from ..store.lost_writes import describe_newer_cache, is_cache_newer, report_quarantine
-from ..store.ownership import ORPHAN_SECONDS, locked
+from ..store.ownership import ORPHAN_SECONDS, OwnerInfo, locked
 from ..store.state import Manifest
 
 logger = logging.getLogger("stratalog")
@@ -61,6 +61,11 @@ def wait_for_last_write(log: Ingest) -> bool:
 def _try_recovery(directory: Directory) -> bool:
     """Make the last writes before a crash visible to readers. Return false if an owner may be running."""
     try:
+        if OwnerInfo.read(directory).is_in_other_container():
+            # Its lock may be hidden, and then opening the log would stop it. A live owner confirms its writes.
+            with directory.open_log(read_only=True) as log:
+                if wait_for_last_write(log):
+                    return False
         if (directory.log / "LOCK").exists():  # A backup has none, and must stay as it is.
             with locked(directory, 0), directory.open_log():
                 pass

@@ -164,7 +164,7 @@ class Api:
                 call.check_token(self._policy.token)
             self._store.directory.check_in_place()
             # Liveness probes must keep passing, because a restart would take the log back.
-            if call.path.startswith("/api/v2/tenants"):
+            if call.path.startswith(("/api/v2/tenants", "/api/v2/healthcheck")):
                 self._store.cache.check_takeover()
             # Receiving the body also lifts the limits of an anonymous `Connection`.
             async with asyncio.timeout(self._timeout), self._bodies.received(receive) as body:
