@@ -171,7 +171,7 @@ impl Readiness {
             Readiness::VolumeFull => "the disk is full",
             Readiness::BackendUnavailable => "the backend is not accepting writes",
             Readiness::TakenOver => {
-                "the log's directory has two writers; stop this service, and use the other"
+                "the log's directory has two writers; restart this service only after the other has stopped"
             }
             Readiness::ShuttingDown => "the service is shutting down",
         }

@@ -12,7 +12,7 @@
 //! metrics-exporter-prometheus = { version = "0.19", default-features = false }
 //! ```
 //!
-//! ```
+//! ```standalone_crate
 //! # #[cfg(feature = "metrics")] {
 //! use metrics_exporter_prometheus::PrometheusBuilder;
 //! use stratalog::Log;

@@ -34,3 +34,5 @@ mod service;
 mod support;
 mod tenants;
 mod upgrades;
+
+testkit::limit_run_time!();

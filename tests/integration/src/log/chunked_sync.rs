@@ -70,7 +70,9 @@ fn large_sync_flushes_contiguous_chunks_then_syncs() {
     let directory = tempfile::tempdir().unwrap();
     let storage = Arc::new(DiskStorage::create(directory.path()).unwrap());
     let mut ranges: Vec<(u64, u64)> = Vec::new();
-    let calls = record_calls(storage, &explicit_sync_options(), |log, reset| {
+    // On a slow machine, a background thread would take the log for idle, and trim its segment.
+    let options = explicit_sync_options().maintenance(Maintenance::Caller);
+    let calls = record_calls(storage, &options, |log, reset| {
         grow_active_segment(log, 9);
         reset();
         append_mib(log, 9);

@@ -168,6 +168,8 @@ impl DirectoryLock {
             // A hard-linked copy shares `LOCK` with the original, but each directory needs its own.
             let links = file.file.metadata().map_err(io_error("stat"))?.nlink();
             if directory_lock.is_some() && links > 1 {
+                // An older writer whose lock is hidden reads this file, and a cache may hide the new one from it.
+                file.write_holder(directory, &Token::random()).map_err(io_error("write"))?;
                 directory.remove(NAME).map_err(io_error("remove"))?;
                 continue;
             }
@@ -192,7 +194,7 @@ impl DirectoryLock {
         Ok(self.token.is_replaced_in(&read_content(file, directory)?))
     }
 
-    /// Returns `true` if another writer has created a new `LOCK`, as it does if ours was removed or hard-linked.
+    /// Returns `true` if another writer has created a new `LOCK`, because ours was removed.
     fn finds_other_lock_file(&self, directory: &Directory) -> io::Result<bool> {
         let read = |id| {
             Ok(id != self.file_id && self.finds_other_token(&directory.open_file(NAME, false)?, directory)?)
@@ -287,7 +289,9 @@ fn taken_over_error(directory: &Directory) -> io::Error {
 }
 
 fn unreadable_error(error: io::Error) -> io::Error {
-    io::Error::other(format!("cannot read the LOCK file ({error}); check the disk, and open the log again"))
+    io::Error::other(format!(
+        "cannot read the LOCK file ({error}); check the disk, and open the log again if it has no other writer"
+    ))
 }
 
 fn directory_removed_error() -> io::Error {
@@ -386,3 +390,49 @@ impl Drop for LockGuard {
 }
 
 impl StorageLock for LockGuard {}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    /// Acquires a lock, and then lets `change` modify it.
+    fn acquire(path: &Path, change: impl FnOnce(&mut DirectoryLock)) -> LockGuard {
+        let guard = Arc::new(WriterLock::new(Arc::new(Directory::open(path).unwrap()))).acquire().unwrap();
+        if let LockState::Held(lock) = &mut *guard.lock.state.lock() {
+            change(lock);
+        }
+        guard
+    }
+
+    #[test]
+    fn newer_writer_stores_its_token_in_the_older_ones_file() {
+        for is_hard_linked in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let older = acquire(dir.path(), |lock| {
+                lock.directory = None;
+                lock.file.file.unlock().unwrap();
+            });
+            if is_hard_linked {
+                std::fs::hard_link(dir.path().join(NAME), dir.path().join("copy")).unwrap();
+            }
+            older.lock.check_token().unwrap();
+            let newer = acquire(dir.path(), |_| {});
+            let error = older.lock.check_token().unwrap_err();
+            assert!(matches!(error.downcast(), Ok(Error::TakenOver { .. })));
+            newer.lock.check_held().unwrap();
+        }
+    }
+
+    #[test]
+    fn unreadable_file_is_not_a_takeover() {
+        let dir = tempfile::tempdir().unwrap();
+        let guard = acquire(dir.path(), |lock| {
+            lock.file.file = Arc::new(File::options().write(true).open(dir.path().join(NAME)).unwrap());
+        });
+        let error = guard.lock.check_takeover().unwrap_err();
+        assert!(error.to_string().contains("cannot read the LOCK file"), "{error}");
+        guard.lock.check_known_takeover().unwrap();
+    }
+}
