@@ -254,7 +254,7 @@ def test_invalid_option_is_rejected(options: dict[str, object]) -> None:
 
 
 def test_every_error_has_exactly_one_category() -> None:
-    kinds = {"InvalidArgument", "Conflict", "Retry", "Reopen", "Repair", "Skip"}
+    kinds = {"InvalidArgument", "Conflict", "Retry", "Reopen", "Repair", "Skip", "TakenOver"}
     kinds = {getattr(errors, f"{kind}Error") for kind in kinds}
     classes = [
         cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, errors.Error)

@@ -69,7 +69,7 @@ def test_existing_directory_becomes_private(owner, data, serve, run, caplog, mon
         client.create_collection("notes").add("a", [1])
         tenant = tenant_of(client)
     open_up(data)
-    assert {path.parent.name for path in exposed(data, tenant)} == {"log", "cache"}
+    assert {path.relative_to(data).parts[0] for path in exposed(data, tenant)} == {"log", "cache"}
     if owner == "server":
         serve()
     elif owner == "repair":
