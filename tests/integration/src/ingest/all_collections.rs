@@ -10,7 +10,9 @@ use stratalog::{
 };
 use testkit::clock::ClockedStorage;
 use testkit::wrapped::{Gate, HookedStorage, no_hook};
-use testkit::{TIMEOUT, buffered_options, manual_options, small_options, spawn_with, wait_until};
+use testkit::{
+    TIMEOUT, buffered_options, manual_options, quiet_options, small_options, spawn_with, wait_until,
+};
 
 fn register(ingest: &Ingest) {
     drop(ingest.subscribe_all(Start::cursor("indexer"), |_, _| Err("not now".into())).unwrap());
@@ -69,7 +71,7 @@ fn cursor_of_buffered_log_survives_power_cut() {
 #[test]
 fn purge_waits_for_cursor_that_is_being_created() {
     let gate = Gate::default();
-    let ingest = IngestOptions::new().log(small_options());
+    let ingest = IngestOptions::new().log(quiet_options());
     let ingest = ingest.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
     let last = append(&ingest, "a");
     gate.close();
@@ -183,7 +185,7 @@ fn read_only_log_is_refused() {
 #[test]
 fn batch_that_follows_an_uncommitted_deletion_restores_the_name() {
     let gate = Gate::default();
-    let ingest = IngestOptions::new().log(small_options());
+    let ingest = IngestOptions::new().log(quiet_options());
     let ingest = ingest.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
     append(&ingest, "a");
     gate.close();
