@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Durability, Error, Log, Maintenance, Options, check};
-#[cfg(unix)]
 use testkit::environment::directory_on_other_file_system;
+#[cfg(unix)]
 use testkit::unprivileged::{mode, set_mode};
 #[cfg(unix)]
 use testkit::wrapped::{HookedStorage, no_hook};
