@@ -295,9 +295,10 @@ def test_owner_that_keeps_the_gil_is_named(owner, data):
 
 
 def test_unreachable_owner_is_explained(data, monkeypatch):
+    data.mkdir(exist_ok=True)
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "gevent.monkey", Mock())
-        info = OwnerInfo.of_this_process(None, "name")
+        info = OwnerInfo.of_this_process(Directory(data), None, "name")
     with ownership.locked(directory := Directory(data), 0):
         with info._replace(network="net:[1]").published(directory):
             with pytest.raises(LockedError, match=f"another container.*serve --path {data}"):
@@ -505,3 +506,18 @@ def test_guest_does_not_take_the_log_back(end, owner, data):
             with pytest.raises(TakenOverError, match="two writers"):
                 main.add(["a"], [[1.0]])
     assert (data / "log/LOCK").read_bytes() == lock
+
+
+@pytest.mark.parametrize("other", [OwnerInfo(network="net:[1]"), OwnerInfo(mount="elsewhere 1")])
+def test_guest_without_notice_does_not_take_the_log_back(other, owner, data):
+    process = owner()
+    with connect(data) as client:
+        main = client.create_collection("main")
+        process.kill()
+        process.join(TIMEOUT)
+        lock = (data / "log/LOCK").read_bytes()
+        with other.published(Directory(data)), pytest.raises(TakenOverError, match="two writers"):
+            main.add(["refused"], [[1.0]])
+        assert (data / "log/LOCK").read_bytes() == lock
+        main.add(["accepted"], [[1.0]])
+    assert list(refilled(data)["main"]) == ["accepted"]

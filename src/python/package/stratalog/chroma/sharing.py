@@ -8,7 +8,8 @@ asks the log whether it has that append, and repeats the call only if it does no
 first, which lets a guest count the crashes that its call may have caused.
 
 If a process that cannot see the lock takes the log over, the owner keeps its lock and fails every call. It also
-sends that error to its idle guests, so that none of them takes the log back when it leaves.
+sends that error to its idle guests, so that none of them takes the log back when it leaves. A guest
+that has missed the error refuses to succeed an owner that has described itself as running elsewhere.
 """
 
 from __future__ import annotations
@@ -179,10 +180,18 @@ class _Channel:
 
 
 class Owner:
-    """Locks a directory within ``timeout`` seconds, opens its store, and answers guests until it is closed."""
+    """Locks a directory within ``timeout`` seconds, opens its store, and answers guests until it is closed.
+
+    ``is_successor`` means that no user asked for this, because a guest is replacing an owner that has ended.
+    """
 
     def __init__(
-        self, directory: Directory, timeout: float, open_store: Opener, url: str | None = None
+        self,
+        directory: Directory,
+        timeout: float,
+        open_store: Opener,
+        url: str | None = None,
+        is_successor: bool = False,
     ) -> None:
         self._opened, self._closed, self._closing = threading.Event(), threading.Event(), threading.Lock()
         self._guests: set[_Channel] = set()
@@ -195,6 +204,11 @@ class Owner:
         with ExitStack() as resources:
             resources.callback(self._dismiss_guests)  # They find the directory unlocked by then.
             lock = resources.enter_context(locked(directory, timeout))
+            if is_successor and OwnerInfo.read(directory).may_hide_lock(directory):
+                raise TakenOverError(
+                    f"a process in another container or on another mount has opened {directory.path}, which would "
+                    "have two writers; close this client, and open it again only after that process has ended"
+                )
             directory.check(create=True)
             _SOCKETS.add(listener := resources.enter_context(socket.socket(socket.AF_UNIX)))
             listener.settimeout(WATCH_SECONDS)
@@ -206,7 +220,7 @@ class Owner:
             thread.start()
             resources.callback(thread.join)
             resources.callback(_stop_listening, listener)
-            resources.enter_context(OwnerInfo.of_this_process(url, name).published(directory))
+            resources.enter_context(OwnerInfo.of_this_process(directory, url, name).published(directory))
             # A worker of `multiprocessing` ends normally without running `atexit`.
             resources.callback(Finalize(None, self._give_notice, exitpriority=0).cancel)
             self.store = open_store(lock)
@@ -334,6 +348,7 @@ class Link:
         self._open_store = open_store
         self._users = 0
         self._is_closed = False
+        self._has_connected = False
         self._takeover: str | None = None
         """The message with which an owner has reported a takeover."""
         self._lock = threading.RLock()
@@ -436,7 +451,9 @@ class Link:
                     raise TakenOverError(self._takeover)
                 with suppress(IndexError):
                     return self._idle.pop()
-                self.owner = self.owner or Owner(self.directory, 0, self._open_store)
+                if not self.owner:
+                    self.owner = Owner(self.directory, 0, self._open_store, is_successor=self._has_connected)
+                self._has_connected = True
                 return self.owner
             with suppress(_Lost):
                 if not (name := OwnerInfo.read(self.directory).socket):
@@ -445,6 +462,7 @@ class Link:
                 channel = self._dial(address, name, max(deadline - time.monotonic(), POLL_SECONDS))
                 channel.socket.settimeout(min(self._timeout / 2, LOG_SECONDS))
                 channel.on_silence = partial(self._probe, channel, address, name)
+                self._has_connected = True
                 return channel
             if time.monotonic() > deadline:
                 raise self._explain_missing_socket()

@@ -39,12 +39,14 @@ class OwnerInfo(NamedTuple):
     """The only network namespace from which the socket can be reached."""
     uses_gevent: bool = False
     """Whether gevent has replaced the owner's threads, which then run only while its hub does."""
+    mount: str = ""
+    """The host name and the device through which the owner reaches the directory."""
 
     @classmethod
-    def of_this_process(cls, url: str | None, socket: str) -> OwnerInfo:
+    def of_this_process(cls, directory: Directory, url: str | None, socket: str) -> OwnerInfo:
         monkey = sys.modules.get("gevent.monkey")
         uses_gevent = bool(monkey and monkey.is_module_patched("threading"))
-        return cls(os.getpid(), url, socket, _network_namespace(), uses_gevent)
+        return cls(os.getpid(), url, socket, _network_namespace(), uses_gevent, _mount(directory))
 
     @classmethod
     def read(cls, directory: Directory) -> OwnerInfo:
@@ -68,6 +70,10 @@ class OwnerInfo(NamedTuple):
 
     def is_in_other_container(self) -> bool:
         return self.network not in ("", _network_namespace())
+
+    def may_hide_lock(self, directory: Directory) -> bool:
+        """Return whether the owner may be running although this process can lock the directory."""
+        return self.is_in_other_container() or self.mount not in ("", _mount(directory))
 
     def is_suspended(self) -> bool:
         """Return whether a signal or a debugger has stopped the process. See proc_pid_stat(5)."""
@@ -117,6 +123,10 @@ def _network_namespace() -> str:
     with suppress(OSError):
         return os.readlink("/proc/self/ns/net")
     return ""
+
+
+def _mount(directory: Directory) -> str:
+    return f"{os.uname().nodename} {directory.path.stat().st_dev}"
 
 
 def _try_lock(descriptor: int) -> bool:
