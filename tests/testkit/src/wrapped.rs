@@ -41,6 +41,9 @@ pub trait Hooks: Send + Sync {
     fn before_create(&self, _len: u64) -> io::Result<()> {
         Ok(())
     }
+    fn before_takeover_check(&self) -> io::Result<()> {
+        Ok(())
+    }
     fn tears_writes(&self) -> bool {
         false
     }
@@ -127,6 +130,7 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> Storage for WrappedStorage<H, S> {
         if self.hooks.lockless() { Ok(Box::new(NoLock)) } else { self.inner.lock() }
     }
     fn check_takeover(&self) -> io::Result<()> {
+        self.hooks.before_takeover_check()?;
         self.inner.check_takeover()
     }
     fn list(&self) -> io::Result<Vec<DirectoryEntry>> {

@@ -1,5 +1,6 @@
 //! Killing an ingest preserves acknowledged records and batch atomicity, and leaves a usable log.
 
+use std::io::Write;
 use std::time::Duration;
 
 use crate::support::*;
@@ -138,4 +139,20 @@ fn empty_volume_is_not_a_log_until_written() {
     }
     run_with(&format!("ingest --dir {dir}"), &numbered(0..5)).success();
     assert_eq!(log_ids(&dir), numbered_ids(0..5));
+}
+
+#[test]
+fn ingest_fails_once_another_writer_has_taken_over() {
+    let tmp = TestDir::new();
+    let mut child = start(&format!("ingest --dir {} --batch 1 --acks {}", tmp.arg("log"), tmp.arg("acks")));
+    let mut input = child.stdin.take().unwrap();
+    input.write_all(&numbered(0..1)).unwrap();
+    wait_until("the first record is acknowledged", || acknowledged(&tmp) > 0);
+    let before = acknowledged(&tmp);
+
+    testkit::takeover::store_other_token(&tmp.path("log"));
+    input.write_all(&numbered(1..2)).unwrap();
+    drop(input);
+    CliOutput::from(child.wait_with_output().unwrap()).fails_with(1, "has two writers");
+    assert_eq!(acknowledged(&tmp), before);
 }

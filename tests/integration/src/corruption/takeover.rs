@@ -1,15 +1,17 @@
 //! A writer stops once another has opened its log without seeing the lock.
 
 use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use stratalog::storage::{DiskStorage, Storage};
-use stratalog::{CompactOptions, Durability, Error, ErrorKind, Log, ReadMode, Result};
+use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
+use stratalog::{CompactOptions, Durability, Error, ErrorKind, Log, Options, ReadMode, Result};
 use testkit::takeover::{store_other_token, take_over};
-use testkit::wrapped::{HookedStorage, no_hook};
-use testkit::{files, fill, manual_options, open, read_all, segment_names, stream};
+use testkit::wrapped::{HookedStorage, Hooks, WrappedStorage, no_hook};
+use testkit::{files, fill, manual_options, open, read_all, segment_names, stream, wait_until};
 
 use super::support::assert_intact;
 
@@ -222,4 +224,20 @@ fn damaged_lock_file_is_not_a_second_writer() {
     }
     store_other_token(directory.path());
     assert_taken_over(append(&log), "append");
+}
+
+#[test]
+fn unreadable_lock_file_does_not_prevent_the_interval_sync() {
+    struct UnreadableLock;
+
+    impl Hooks for UnreadableLock {
+        fn before_takeover_check(&self) -> io::Result<()> {
+            Err(io::Error::other("cannot read LOCK"))
+        }
+    }
+
+    let options = Options::new().durability(Durability::Buffered(Some(Duration::from_millis(10))));
+    let log = open(&options, &WrappedStorage::new(Arc::new(MemoryStorage::new()), UnreadableLock));
+    append(&log).unwrap();
+    wait_until("the record is durable", || log.durable() == log.committed());
 }

@@ -69,6 +69,12 @@ impl FileSystem {
         self.may_be_stacked() && self.0 != Some(OVERLAY)
     }
 
+    /// Returns `true` if the listing of a directory may stay cached until this machine creates or removes a file in it, as
+    /// it does in gVisor 20221219.
+    pub(super) fn may_keep_listing(self) -> bool {
+        self.0 == Some(V9FS)
+    }
+
     /// Returns `true` if an open file may keep its link count after it has been removed, as it does in gVisor 20221219.
     pub(super) fn may_keep_link_count(self) -> bool {
         self.0 == Some(V9FS)

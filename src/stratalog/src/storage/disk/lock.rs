@@ -180,7 +180,8 @@ impl DirectoryLock {
             let token = Token::random();
             file.write_holder(directory, &token).map_err(io_error("write"))?;
             if directory.file_system().may_cache_stale_data() {
-                refresh_listing(directory);
+                refresh_listing(directory)
+                    .map_err(|e| Error::io("create a file in", directory.display_path(), e))?;
             }
             return Ok(DirectoryLock { directory: directory_lock, file, file_id, token });
         }
@@ -233,14 +234,13 @@ impl DirectoryLock {
     }
 }
 
-/// Discards a cached listing of the directory, in which recovery would miss the older writer's last segments. gVisor
-/// keeps a listing until a file is created or removed from within the sandbox.
-///
-/// Errors are ignored, because a log must open on a full volume.
-fn refresh_listing(directory: &Directory) {
+/// Discards a cached listing of the directory, in which recovery would miss the older writer's last segments.
+fn refresh_listing(directory: &Directory) -> io::Result<()> {
     // After a crash, recovery deletes a file with this prefix.
     let name = format!("{REMOVED_PREFIX}{NAME}");
-    let _ = directory.create_file(&name).map(drop).and_then(|()| directory.remove(&name));
+    let result = directory.create_file(&name).map(drop).and_then(|()| directory.remove(&name));
+    // Elsewhere this is only a precaution, which must not keep a log on a full volume from opening.
+    if directory.file_system().may_keep_listing() { result } else { Ok(()) }
 }
 
 /// Gives a new lock file the permissions of the log's checkpoints, which exist if the log is a snapshot or a
