@@ -13,7 +13,7 @@ use tokio::time;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::pipeline::{Pipeline, Turn};
+use crate::pipeline::{Pipeline, Place};
 use crate::query::{Query, get, get_u64, params, uuid};
 use crate::store::Store;
 
@@ -60,18 +60,18 @@ impl PeekQueue {
 async fn dispatch(store: Arc<Store>, mut queue: mpsc::Receiver<Lookup>) {
     let pipeline = Pipeline::new(store.database.pool.capacity.div_ceil(4));
     while let Some(first) = queue.recv().await {
-        let turn = pipeline.next_turn().await;
+        let place = pipeline.next_place().await;
         let others = iter::from_fn(|| queue.try_recv().ok());
         let lookups = Vec::from_iter(iter::once(first).chain(others).take(MAX_LIST_LEN));
         if lookups.len() == MAX_LIST_LEN {
             pipeline.note_full();
         }
-        store.runtime.spawn(answer(Arc::clone(&store), lookups, turn));
+        store.runtime.spawn(answer(Arc::clone(&store), lookups, place));
     }
 }
 
 /// Answers lookups with one query, or drops them if that fails.
-async fn answer(store: Arc<Store>, lookups: Vec<Lookup>, _turn: Turn) {
+async fn answer(store: Arc<Store>, lookups: Vec<Lookup>, _place: Place) {
     let (ids, cursors, senders): (Vec<_>, Vec<_>, Vec<_>) = lookups.into_iter().collect();
     let query = Query { is_shared: true, ..Query::read(PEEK, params![ids, cursors]) };
     let Ok(response) = store.database.call(&query, store.deadline()).await else { return };

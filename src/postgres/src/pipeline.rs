@@ -25,7 +25,7 @@ impl Pipeline {
     }
 
     /// Waits until the previous statement has ended or has run for about a millisecond, and there is room for another.
-    pub(crate) async fn next_turn(&self) -> Turn {
+    pub(crate) async fn next_place(&self) -> Place {
         let previous = self.previous.lock().take();
         if let Some((start, ended)) = previous.filter(|(start, _)| start.elapsed() < MAX_WAIT) {
             let _ = time::timeout_at(start + MAX_WAIT, ended).await;
@@ -33,7 +33,7 @@ impl Pipeline {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         let (running, ended) = oneshot::channel();
         *self.previous.lock() = Some((Instant::now(), ended));
-        Turn { permit, _running: running }
+        Place { permit, _running: running }
     }
 
     /// Records that the latest statement has left calls behind, so that the next one does not wait for it.
@@ -43,12 +43,12 @@ impl Pipeline {
 }
 
 /// The place of one statement in a pipeline. Drop it when the statement has ended.
-pub(crate) struct Turn {
+pub(crate) struct Place {
     permit: Option<OwnedSemaphorePermit>,
     _running: oneshot::Sender<()>,
 }
 
-impl Turn {
+impl Place {
     /// Stops counting the statement toward the pipeline's limit, because it counts toward another.
     pub(crate) fn make_room(&mut self) {
         self.permit = None;

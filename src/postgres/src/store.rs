@@ -72,7 +72,7 @@ pub(crate) struct Store {
     pub(crate) lock_waits: Arc<Semaphore>,
     /// Limits the connections that delete purged rows in the background.
     reclaims: Semaphore,
-    /// The arguments of [`spawn_reclaim`](Self::spawn_reclaim) whose tasks are waiting for their turn.
+    /// The arguments of [`spawn_reclaim`](Self::spawn_reclaim) whose tasks are waiting for a permit.
     waiting_reclaims: Mutex<HashSet<Option<StreamId>>>,
     timeout: Duration,
 }
@@ -216,7 +216,7 @@ impl Store {
         }
         let store = Arc::clone(self);
         self.runtime.spawn(async move {
-            let _turn = store.reclaims.acquire().await;
+            let _permit = store.reclaims.acquire().await;
             store.waiting_reclaims.lock().remove(&id);
             let result = match id {
                 Some(id) => store.reclaim(vec![uuid(id)]).await,

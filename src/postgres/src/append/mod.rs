@@ -24,7 +24,7 @@ use tokio::time::{self, Instant};
 use self::batch::Part;
 pub(crate) use self::batch::QueuedBatch;
 use self::waiting::Waiting;
-use crate::pipeline::{Pipeline, Turn};
+use crate::pipeline::{Pipeline, Place};
 use crate::query::{Outcome, Response};
 use crate::store::Store;
 
@@ -85,9 +85,9 @@ impl AppendQueue {
     /// Starts transactions at the pace of the pipeline, until no batch is ready.
     async fn dispatch(self: Arc<Self>) {
         loop {
-            let turn = self.pipeline.next_turn().await;
+            let place = self.pipeline.next_place().await;
             let (group, has_more) = self.next_group();
-            self.spawn_commit(group, Some(turn));
+            self.spawn_commit(group, Some(place));
             if !has_more {
                 return;
             }
@@ -103,16 +103,16 @@ impl AppendQueue {
         (group, state.is_dispatching)
     }
 
-    fn spawn_commit(self: &Arc<Self>, group: Vec<Part>, mut turn: Option<Turn>) {
+    fn spawn_commit(self: &Arc<Self>, group: Vec<Part>, mut place: Option<Place>) {
         // A single collection holds up no other, so it need not be skipped before it waits for its lock.
         let permit = match group.len() {
             1 => Arc::clone(&self.store.lock_waits).try_acquire_owned().ok(),
             _ => None,
         };
-        if let (Some(turn), Some(_)) = (&mut turn, &permit) {
-            turn.make_room();
+        if let (Some(place), Some(_)) = (&mut place, &permit) {
+            place.make_room();
         }
-        self.store.runtime.spawn(Arc::clone(self).commit(group, turn, permit));
+        self.store.runtime.spawn(Arc::clone(self).commit(group, place, permit));
     }
 
     /// Writes a group, and completes the batches that need not be sent again. With a permit from [`Store::lock_waits`],
@@ -120,7 +120,7 @@ impl AppendQueue {
     async fn commit(
         self: Arc<Self>,
         mut group: Vec<Part>,
-        turn: Option<Turn>,
+        place: Option<Place>,
         permit: Option<OwnedSemaphorePermit>,
     ) {
         let deadline = group.iter().map(Part::deadline).min().unwrap_or_else(Instant::now);
@@ -154,7 +154,7 @@ impl AppendQueue {
             }
             Err(error) => finished.extend(group.into_iter().map(|part| (part, Err(error.clone())))),
         }
-        self.finish(finished, turn);
+        self.finish(finished, place);
     }
 
     /// Makes the service's clients resend the batches that were queued before a loss was found.
@@ -222,7 +222,7 @@ impl AppendQueue {
     }
 
     /// Lets the next batches of the parts' collections proceed, and hands out the results.
-    fn finish(self: &Arc<Self>, parts: Vec<(Part, Result<Outcomes>)>, turn: Option<Turn>) {
+    fn finish(self: &Arc<Self>, parts: Vec<(Part, Result<Outcomes>)>, place: Option<Place>) {
         for (part, result) in &parts {
             if result.as_ref().is_err_and(|error| causes_resend(&error_for_client(error.clone()))) {
                 // A client of the service resends these batches, so its later ones must not overtake them.
@@ -230,7 +230,7 @@ impl AppendQueue {
             }
         }
         self.update(|waiting| parts.iter().for_each(|(part, _)| waiting.finish(part)));
-        drop(turn);
+        drop(place);
         complete(parts);
     }
 }

@@ -24,7 +24,7 @@ use crate::state::State;
 use crate::throttle::Throttle;
 
 const MAX_ATTEMPTS: usize = 4;
-/// After a restart, every collection needs a fence. They take turns, so that none times out between its two calls.
+/// After a restart, every collection needs a fence. Only this many run at once, so that none times out between its two calls.
 const MAX_CONCURRENT: usize = sysdb::MAX_CALLS / 2;
 /// A lookup in a database occupies a thread, and the other calls need their half of tokio's 512.
 const MAX_LOOKUPS: usize = 256;
@@ -48,7 +48,7 @@ pub(super) struct Fences {
     state: Arc<State>,
     reconciler: Arc<Reconciler>,
     tasks: Tasks<StreamId, RpcResult<Registration>>,
-    turns: Semaphore,
+    permits: Semaphore,
     lookups: Arc<Semaphore>,
     /// Any later version completes an unfinished fence. Pushes that keep failing therefore do not keep raising the
     /// version, which would fail every compaction.
@@ -63,7 +63,7 @@ impl Fences {
         Fences {
             state: Arc::clone(&reconciler.state),
             tasks: Tasks::new(reconciler.state.shutdown.clone()),
-            turns: Semaphore::new(MAX_CONCURRENT),
+            permits: Semaphore::new(MAX_CONCURRENT),
             lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)),
             unfinished: Mutex::default(),
             unregistered: Mutex::default(),
@@ -125,10 +125,10 @@ impl Fences {
             && view.lost().is_empty()
     }
 
-    /// Runs one fence in its turn, and counts its failure even if no push is waiting any more.
+    /// Runs one fence once it has a permit, and counts its failure even if no push is waiting any more.
     async fn run(self: Arc<Self>, before: View) -> RpcResult<Registration> {
         let id = before.id;
-        let _turn = self.turns.acquire().await;
+        let _permit = self.permits.acquire().await;
         let result = self.check_and_fence(before).await;
         if let Err(RpcError::Status(status)) = &result
             && status.code() == Code::Unavailable

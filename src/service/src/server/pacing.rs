@@ -41,7 +41,7 @@ impl Line {
         Line(Arc::new(Semaphore::new(FRONT_OF_LINE)))
     }
 
-    async fn wait_for_turn(self) {
+    async fn wait(self) {
         time::sleep(ANONYMOUS_PAUSE).await;
         let _place = self.0.acquire().await;
         let deadline = Instant::now() + MAX_WAIT_AT_FRONT;
@@ -56,12 +56,12 @@ pub(super) struct Pacer {
     line: Line,
     /// The bytes that have been read since the last pause or yield.
     received: usize,
-    turn: Option<task::JoinHandle<()>>,
+    pause: Option<task::JoinHandle<()>>,
 }
 
 impl Pacer {
     pub(super) fn new(line: &Line) -> Self {
-        Pacer { line: line.clone(), received: 0, turn: None }
+        Pacer { line: line.clone(), received: 0, pause: None }
     }
 
     /// Waits until the connection may read, and returns how many bytes. That is never zero.
@@ -71,9 +71,9 @@ impl Pacer {
             self.received = 0;
             let (line, established) = (self.line.clone(), peer.established());
             // This takes a task, because hyper stops polling for input if the peer does not read. The line must move on.
-            self.turn = Some(task::spawn(async move {
+            self.pause = Some(task::spawn(async move {
                 tokio::select! {
-                    () = line.wait_for_turn() => {}
+                    () = line.wait() => {}
                     // The first request of a real client ends the pause as soon as its headers have been checked.
                     () = established => {}
                 }
@@ -83,10 +83,10 @@ impl Pacer {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Some(turn) = &mut self.turn {
+        if let Some(pause) = &mut self.pause {
             // The task fails only if the runtime is shutting down.
-            let _ = ready!(Pin::new(turn).poll(cx));
-            self.turn = None;
+            let _ = ready!(Pin::new(pause).poll(cx));
+            self.pause = None;
         }
         Poll::Ready(if is_anonymous { ANONYMOUS_BYTES - self.received } else { usize::MAX })
     }
@@ -99,8 +99,8 @@ impl Pacer {
 impl Drop for Pacer {
     fn drop(&mut self) {
         // Otherwise a peer could lengthen the line without a bound by reconnecting.
-        if let Some(turn) = &self.turn {
-            turn.abort();
+        if let Some(pause) = &self.pause {
+            pause.abort();
         }
     }
 }

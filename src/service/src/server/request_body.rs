@@ -109,7 +109,7 @@ impl RequestBody {
             return Err(Status::unimplemented("compressed messages are not supported"));
         }
         let mut since = Instant::now();
-        let _turn = if len > INCLUDED_BYTES { Some(self.reserve_upload(len).await?) } else { None };
+        let _place = if len > INCLUDED_BYTES { Some(self.reserve_upload(len).await?) } else { None };
         message.reserve_exact(len as usize);
         // The client can send this much while the call waits, so idle clients time out together instead of each
         // holding the memory in turn. Flow control may withhold half of the window.
@@ -127,8 +127,8 @@ impl RequestBody {
         let call = Arc::clone(&self.call);
         let budget = call.budget();
         let uploads = &call.guard.peer().uploads;
-        let turn = match uploads.try_acquire(len) {
-            Some(turn) => turn,
+        let place = match uploads.try_acquire(len) {
+            Some(place) => place,
             None => {
                 self.reserve_window()?;
                 budget.wait(uploads.acquire(len)).await?
@@ -145,7 +145,7 @@ impl RequestBody {
         if !call.method.streams_requests {
             self.window = None;
         }
-        Ok(turn)
+        Ok(place)
     }
 
     fn reserve_window(&mut self) -> Result<(), Status> {

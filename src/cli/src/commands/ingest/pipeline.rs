@@ -134,7 +134,7 @@ impl<'a> Pipeline<'a> {
 
     /// Submits a chunk in order and waits for it to commit. Returns `false` if an earlier chunk failed.
     fn write(&self, ticket: u64, batches: &[StreamBatch]) -> Result<bool, CliError> {
-        let Some((mut position, mut last_sequence)) = self.wait_for_turn(ticket) else { return Ok(false) };
+        let Some((mut position, mut last_sequence)) = self.wait_until_next(ticket) else { return Ok(false) };
         if let (0, Some(first)) = (ticket, batches.first()) {
             self.load.begin(first.stream)?;
         }
@@ -166,7 +166,7 @@ impl<'a> Pipeline<'a> {
                 }
             }
         }
-        self.pass_turn(ticket, position, last_sequence);
+        self.admit_next(ticket, position, last_sequence);
         self.wait_for_acks(batches, pending)?;
         Ok(true)
     }
@@ -212,10 +212,10 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Blocks until it is this ticket's turn.
+    /// Blocks until this ticket is the next to be submitted.
     ///
     /// Returns the position and last sequence number of the load, or `None` if an earlier chunk failed.
-    fn wait_for_turn(&self, ticket: u64) -> Option<(InputPosition, u64)> {
+    fn wait_until_next(&self, ticket: u64) -> Option<(InputPosition, u64)> {
         let mut order = self.order.lock();
         loop {
             if order.failure.as_ref().is_some_and(|(failed, _)| *failed <= ticket) {
@@ -228,7 +228,7 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    fn pass_turn(&self, ticket: u64, submitted: InputPosition, last_sequence: u64) {
+    fn admit_next(&self, ticket: u64, submitted: InputPosition, last_sequence: u64) {
         let mut order = self.order.lock();
         (order.next_ticket, order.submitted, order.last_sequence) = (ticket + 1, submitted, last_sequence);
         drop(order);

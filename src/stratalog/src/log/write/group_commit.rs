@@ -677,7 +677,7 @@ impl Appender {
         state
     }
 
-    /// Ends the leader's turn and records what was committed. After a failure, it rolls back the rest and
+    /// Ends the leader's work and records what was committed. After a failure, it rolls back the rest and
     /// returns the staged group, which the caller must complete.
     fn step_down(
         &self,

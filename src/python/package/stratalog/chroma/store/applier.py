@@ -74,7 +74,7 @@ class Applier:
         self._changed = cache.changed
         self._queues: dict[str, Queue] = {}
         self._pending: dict[str, Queue] = {}
-        """The queues that may have a backlog, in the order in which they get their turn."""
+        """The queues that may have a backlog, in the order in which they are applied."""
         self._due = 0.0
         """The monotonic time at which the writes stop lingering."""
         self._waiting = 0

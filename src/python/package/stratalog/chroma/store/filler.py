@@ -124,7 +124,7 @@ class Filler:
             key = next(iter(jobs), "")
         if (job := jobs.get(key)) and (task := job.task):
             return str(task)
-        return self._cache.troubles.get(key, (0, "Waiting for its turn"))[1]
+        return self._cache.troubles.get(key, (0, "Waiting to be filled"))[1]
 
     def run(self) -> None:
         """Restart Chroma, discard garbage and fill collections until the cache is stopping."""
