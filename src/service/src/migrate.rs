@@ -185,6 +185,7 @@ fn copy(
     let mut done = 0;
     for collection in collections.values() {
         if collection.is_deleted {
+            tracing::info!(id = %collection.id, "copying an earlier deletion to the target, so that its offsets are not reused");
             to.admin().delete_if_empty(collection.id)?;
         }
         let mut next = collection.offsets.start;

@@ -402,6 +402,20 @@ fn seq_id_on_postgres_needs_its_collection() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
+fn snapshot_on_postgres_does_not_advise_a_retry() {
+    let address =
+        format!("{}?schema=snapshot_{}", std::env::var("TEST_POSTGRES").unwrap(), std::process::id());
+    let log = servicekit::migrate::open(&address, true).unwrap();
+    let mut config = Config::default();
+    config.backend = Some(address.into());
+    let service = Service::with(log, config);
+    let tmp = TestDir::new();
+    let stderr = run(&format!("snapshot --log {} {}", service.url, tmp.arg("copy"))).failure(1);
+    assert!(stderr.contains("backup tools") && !stderr.contains("again"), "{stderr}");
+}
+
+#[test]
 fn subscriber_saves_its_cursor_once_for_each_turn() {
     let service = Service::in_memory();
     let log = stratalog_client::connect(&service.url).unwrap();

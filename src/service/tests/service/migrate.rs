@@ -121,6 +121,10 @@ fn everything_is_copied_and_the_source_is_unchanged() {
         let before = files(&pair[0]);
         let output = run_command(&pair[0], &pair[1], &[]);
         assert!(output.status.success(), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains("copying an earlier deletion"),
+            "{output:?}"
+        );
         assert!(files(&pair[0]) == before, "the source's files changed");
         assert!(pair.iter().all(|log| contents(log) == expected));
     }

@@ -250,6 +250,18 @@ impl From<&[&str]> for MetadataValue {
     }
 }
 
+/// Creates a list of strings.
+///
+/// ```
+/// # use stratalog::ingest::MetadataValue;
+/// assert_eq!(MetadataValue::from(vec!["a"]), MetadataValue::StrList(vec!["a".to_owned()]));
+/// ```
+impl From<Vec<&str>> for MetadataValue {
+    fn from(values: Vec<&str>) -> Self {
+        values.as_slice().into()
+    }
+}
+
 /// A vector stored as the indices and values of its nonzero elements.
 ///
 /// Indices are strictly ascending. Each has one value and, if the vector has tokens, one token. Values are

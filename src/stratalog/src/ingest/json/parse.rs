@@ -136,7 +136,7 @@ fn read_floats(list: Span<'_>) -> Result<Vec<f32>, JsonError> {
     let finite = |token: &str| token.parse().ok().filter(|value: &f32| value.is_finite());
     match parse_number_list(list.text, finite) {
         Some(values) => Ok(values),
-        None => read_list(list, |element| match element.text.starts_with('{') {
+        None => read_list(list, |element| match is_tagged(element) {
             true => read_f32_bits(element),
             false => finite(element.text).ok_or_else(|| element.mismatch("a finite f32")),
         }),
@@ -345,6 +345,11 @@ struct TaggedFields<'a> {
 struct Tag<'a> {
     #[serde(rename = "#type", borrow)]
     kind: Option<&'a RawValue>,
+}
+
+/// Returns `true` if `value` is an object with a `#type` tag.
+fn is_tagged(value: Span<'_>) -> bool {
+    value.text.starts_with('{') && matches!(value.object(), Ok(Tag { kind: Some(_) }))
 }
 
 /// An object with a `#type` tag, representing a value that has no native JSON form.

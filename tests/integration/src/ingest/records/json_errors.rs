@@ -66,6 +66,7 @@ fn wrong_field_type_is_rejected() {
         (r#""embedding":"[1]""#, 12, r#"embedding: expected a list, found "[1]""#),
         (r#""embedding":[1,"2"]"#, 15, r#"embedding: expected a finite f32, found "2""#),
         (r#""embedding":[1, [2]]"#, 16, "embedding: expected a finite f32, found [2]"),
+        (r#""embedding":[1,{"a":2}]"#, 15, r#"embedding: expected a finite f32, found {"a":2}"#),
         (r#""embedding":[1,null]"#, 15, "embedding: expected a finite f32, found null"),
         (r#""metadata":[]"#, 11, "metadata: expected an object, found []"),
         (
