@@ -18,7 +18,7 @@ use crate::log_directory::{self, FreedSpace};
 use crate::output::Output;
 use crate::stop_signal::StopSignal;
 
-/// Sample records, embedded so that the demo needs no other files.
+/// Sample records, embedded so that the demo needs no other files. `LICENSE-SAMPLE` gives their source and terms.
 const SAMPLE: &[u8] = include_bytes!("../../sample.jsonl.gz");
 const COLLECTION: &str = "demo";
 const CURSOR: &str = "demo-consumer";
@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// consumer, and finally purges and verifies the log.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Keep the log in this directory instead of a temporary one
+    /// Keep the log in this directory, and the sample records in its file consumed.jsonl
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let dir = args.dir.clone().map_or_else(temporary_directory, Ok)?;
     crate::log_directory::check_is_path(&dir)?;
     check_empty(&dir)?;
-    let [log, acks, output_file] = ["log", "acks", "consumed"].map(|name| dir.join(name));
+    let [log, acks, output_file] = ["log", "acks", "consumed.jsonl"].map(|name| dir.join(name));
     let demo = Demo { log, acks, output_file, input, stop };
     let result = demo.run(out).map_err(|error| error.in_log(&demo.log));
     let stopped = demo.stop.received();

@@ -54,7 +54,7 @@ impl ConnectionArgs {
     #[cfg(not(feature = "remote"))]
     pub(super) fn connect(&self, _url: &str) -> Result<Ingest, CliError> {
         Err(CliError::new(Exit::Usage, "this build of stratalog cannot open a URL")
-            .help("install the full version: cargo install --locked --path src/cli --all-features"))
+            .help("repeat `cargo install` with --all-features, or use the program in a release's archive"))
     }
 }
 

@@ -1,6 +1,5 @@
 //! Runs the shell examples in the guides.
 
-use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
@@ -9,7 +8,7 @@ use servicekit::Service;
 
 use crate::support::CliOutput;
 
-/// Runs each guide's `sh` blocks as one script, in a temporary directory with access to the sample data.
+/// Runs each guide's `sh` blocks as one script, in an empty directory.
 #[test]
 fn shell_examples_succeed() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -22,7 +21,6 @@ fn shell_examples_succeed() {
         let script = script.replace(" || test $? = 4", " && exit 1 || test $? = 4");
 
         let dir = tempfile::tempdir().unwrap();
-        symlink(root.join("tests"), dir.path().join("tests")).unwrap();
         let service = Service::start(&dir.path().join("live"));
         let script = script.replace("http://127.0.0.1:50051", &service.url);
         let output = Command::new("bash")
