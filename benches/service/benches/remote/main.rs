@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Measure a remote consumer of many tenants.
 #[derive(Parser)]
 struct Args {
-    /// Number of interleaved rounds
+    /// Number of rounds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     #[command(flatten)]

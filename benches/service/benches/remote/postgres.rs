@@ -1,8 +1,8 @@
-//! Measures producers and consumers on PostgreSQL, optionally beside another build of this program.
+//! Measures producers and consumers on PostgreSQL.
 
 use std::fs::File;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -20,9 +20,6 @@ pub(crate) struct Options {
     /// Length of each load on PostgreSQL
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Another build of this benchmark, whose rounds on PostgreSQL are interleaved with this one's
-    #[arg(long)]
-    baseline: Option<PathBuf>,
     /// Write the rounds on PostgreSQL to this file
     #[arg(long)]
     csv: Option<PathBuf>,
@@ -31,7 +28,7 @@ pub(crate) struct Options {
         long,
         value_name = "MIB",
         value_parser = clap::value_parser!(u32).range(1..),
-        conflicts_with_all = ["only", "baseline", "csv", "rounds"]
+        conflicts_with_all = ["only", "csv", "rounds"]
     )]
     pub(crate) sustain: Option<u32>,
     /// Run one round, and print its values
@@ -59,18 +56,15 @@ impl Options {
     /// Runs every selected workload, and prints a table of the medians.
     pub(crate) fn compare(&self, rounds: u16) -> Result<()> {
         let mut csv = self.csv.as_ref().map_or_else(tempfile::tempfile, File::create)?;
-        writeln!(csv, "workload,build,round,seconds,records_per_second,share,delay_ms")?;
-        println!("\n| Workload | Records/s | Baseline | Share | Baseline | Delay, ms | Baseline |");
-        println!("|---|--:|--:|--:|--:|--:|--:|");
+        writeln!(csv, "workload,round,seconds,records_per_second,share,delay_ms")?;
+        println!("\n| Workload | Records/s | Share | Delay, ms |\n|---|--:|--:|--:|");
         for workload in if self.only.is_empty() { workload::ALL } else { &self.only } {
-            let builds = self.interleave(workload.name, rounds, &mut csv)?;
+            let rounds = self.record_rounds(workload.name, rounds, &mut csv)?;
             print!("| {} |", workload.name);
             for (index, digits) in [0, 3, 0].into_iter().enumerate() {
-                for rounds in &builds {
-                    match Vec::from_iter(rounds.iter().filter_map(|round| round.get(index).copied())) {
-                        values if values.is_empty() => print!(" – |"),
-                        values => print!(" {:.digits$} |", median(values)),
-                    }
+                match Vec::from_iter(rounds.iter().filter_map(|round| round.get(index).copied())) {
+                    values if values.is_empty() => print!(" – |"),
+                    values => print!(" {:.digits$} |", median(values)),
                 }
             }
             println!();
@@ -78,29 +72,25 @@ impl Options {
         Ok(())
     }
 
-    /// Returns the rounds of this build and of the baseline, which take turns at going first.
-    fn interleave(&self, workload: &str, rounds: u16, csv: &mut File) -> Result<[Vec<Round>; 2]> {
-        let builds = [("current", Some(std::env::current_exe()?)), ("baseline", self.baseline.clone())];
-        let mut results = [Vec::new(), Vec::new()];
-        for round in 0..usize::from(rounds) {
-            for index in [round % 2, 1 - round % 2] {
-                let (build, Some(program)) = &builds[index] else { continue };
-                let values = self.run_round(program, workload)?;
-                let fields = [0, 1, 2].map(|field| values.get(field).map(f64::to_string).unwrap_or_default());
-                writeln!(csv, "{workload},{build},{round},{},{}", self.seconds, fields.join(","))?;
-                results[index].push(values);
-            }
+    fn record_rounds(&self, workload: &str, rounds: u16, csv: &mut File) -> Result<Vec<Round>> {
+        let mut results = Vec::new();
+        for round in 0..rounds {
+            let values = self.run_round(workload)?;
+            let fields = [0, 1, 2].map(|field| values.get(field).map(f64::to_string).unwrap_or_default());
+            writeln!(csv, "{workload},{round},{},{}", self.seconds, fields.join(","))?;
+            results.push(values);
         }
         Ok(results)
     }
 
-    fn run_round(&self, program: &Path, workload: &str) -> Result<Round> {
-        let output = Command::new(program)
+    /// Runs a round in a new process, so that it inherits no threads or connections from an earlier one.
+    fn run_round(&self, workload: &str) -> Result<Round> {
+        let output = Command::new(std::env::current_exe()?)
             .args(["--bench", "--round-of", workload, "--seconds", &self.seconds.to_string()])
             .stderr(Stdio::inherit())
             .output()
-            .with_context(|| format!("cannot run {}", program.display()))?;
-        ensure!(output.status.success(), "{} failed at {workload}", program.display());
+            .context("cannot start a round")?;
+        ensure!(output.status.success(), "a round of {workload} failed");
         String::from_utf8(output.stdout)?.lines().map(|line| Ok(line.parse()?)).collect()
     }
 }
