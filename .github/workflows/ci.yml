@@ -31,12 +31,16 @@ jobs:
           - examples
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.stages }}
       - if: matrix.stages == 'services'
-        uses: taiki-e/install-action@cargo-deny
+        uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-deny
       # One test mounts file systems in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.stages }}
@@ -49,6 +53,8 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: cargo run -- demo
       - run: cargo test
 
@@ -58,6 +64,8 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       # Mounting file systems requires root.
@@ -65,7 +73,21 @@ jobs:
       # The cache is saved without root.
       - run: sudo chown -R "$USER" target ~/.cargo
 
-  # These two platforms are not supported yet, so they block neither a merge nor a release.
+  # The next three platforms block neither a merge nor a release. The release workflow publishes their files only if
+  # their tests pass there.
+  arm:
+    if: github.event_name != 'schedule'
+    continue-on-error: true
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup default 1.95.0
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --config .ci/full.toml --no-fail-fast
+
   macos:
     if: github.event_name != 'schedule'
     continue-on-error: true
@@ -73,6 +95,8 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
@@ -89,6 +113,8 @@ jobs:
       # The crates contain symbolic links, and the tests compare files byte for byte.
       - run: git config --global core.symlinks true && git config --global core.autocrlf false
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
@@ -99,6 +125,8 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup default 1.95.0
       # The disk tests require root.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run explore 4h
@@ -116,6 +144,7 @@ jobs:
       fail-fast: false
       matrix:
         command:
+          - .ci/run advisories
           - .ci/run mutants
           - .ci/run workspace
           - ROUNDS=50 .ci/run environments
@@ -132,6 +161,12 @@ jobs:
           - TEST_SERVER=pgbouncer FULL_SIZE=1 OUTAGE_SECONDS=120 .ci/run postgres
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup default 1.95.0
+      - if: contains(matrix.command, 'SANITIZER')
+        run: rustup toolchain install nightly --profile minimal
+      # The suites install PostgreSQL 18 and cargo-deny from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
       # Several suites mount file systems or create network namespaces.
       - run: sudo --preserve-env env "PATH=$PATH" ${{ matrix.command }}

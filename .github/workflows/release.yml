@@ -19,6 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          persist-credentials: false
           fetch-depth: 0
       - run: rustup default 1.95.0
       - name: The tag, the manifests and the changelog agree
@@ -27,10 +28,13 @@ jobs:
           version=$(cargo pkgid --locked stratalog | sed 's/.*[#@]//')
           test "$GITHUB_REF_NAME" = "v$version"
           grep -Fx "## $version" docs/changelog.md
-      - uses: taiki-e/install-action@cargo-semver-checks
-      - run: .ci/run semver
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-semver-checks,cargo-deny
+      - run: .ci/run semver advisories
 
-  # Only Linux on x86-64 must pass. The files and images of other platforms are published if they pass too.
+  # Only Linux on x86-64 must pass. The job `ci` tests that platform. Any other runs its tests before it builds a file or
+  # an image, so that a failure leaves nothing to publish.
   linux:
     strategy:
       matrix:
@@ -43,7 +47,13 @@ jobs:
     container: quay.io/pypa/manylinux_2_28_${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@1.95.0
+        with:
+          persist-credentials: false
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: 1.95.0
+      - if: matrix.arch != 'x86_64'
+        run: cargo test --locked --config .ci/full.toml
       - run: /opt/python/cp311-cp311/bin/python .ci/pages --write
       - run: /opt/python/cp311-cp311/bin/python .ci/release
       - uses: actions/upload-artifact@v4
@@ -56,10 +66,13 @@ jobs:
     continue-on-error: true
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
       - run: rustup default 1.95.0
+      - run: cargo test --locked --config .ci/full.toml -p stratalog -p stratalog-integration
       - run: .ci/pages --write
       - run: .ci/release
       - uses: actions/upload-artifact@v4
@@ -79,6 +92,10 @@ jobs:
       IMAGE: stratalogd:${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - if: matrix.arch != 'amd64'
+        run: rustup default 1.95.0 && cargo test --locked --config .ci/full.toml
       - run: docker build -f docs/deploy/Containerfile -t "$IMAGE" .
       - name: Test the image
         timeout-minutes: 5
@@ -100,6 +117,8 @@ jobs:
     environment: release
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - run: rustup default 1.95.0
       - run: .ci/pages --write
       # crates.io accepts five new crates at once, and then one every ten minutes. `cargo publish --workspace` neither
