@@ -61,6 +61,8 @@ pub(crate) struct InFlightBatch {
     /// When the batch got its temporary producer. The monotonic clock would stop while the machine is suspended.
     borrowed_at: SystemTime,
     attempts: Attempts,
+    /// The highest SeqId of the collection's earlier batches that were resent while this one was in flight.
+    must_follow: Option<SeqId>,
 }
 
 /// What the finished attempts to send a batch may have done.
@@ -164,6 +166,7 @@ impl InFlightBatch {
             cancellation: Cancellation::current(),
             borrowed_at: SystemTime::now(),
             attempts: Attempts::Unwritten,
+            must_follow: None,
         }
     }
 
@@ -479,12 +482,24 @@ impl SubmitStream {
         {
             // Only this client's retry can repeat a batch of a temporary producer.
             self.rpc.record_append(id, last, appended.is_repeated && batch.producer.is_some());
+            if batch.may_be_written() {
+                self.expect_after(&batch.request.collection, last);
+            }
         }
         if !is_reported {
             self.rpc.writer().end(self.epoch);
         }
         self.release(&batch, &result);
         let result = match result {
+            // The service refused an earlier batch and stored this one, and then both answers were lost.
+            Ok(appended)
+                if batch.temporary.is_some()
+                    && appended.is_repeated
+                    && appended.last_seq_id() < batch.must_follow =>
+            {
+                Err(self
+                    .outcome_unknown("the batch was stored ahead of an earlier one, which had to be resent"))
+            }
             Err(Error::Log(LogError::SequenceReused { .. })) if batch.temporary.is_some() => {
                 Err(self.outcome_unknown("the collection was deleted before the batch was acknowledged"))
             }
@@ -507,6 +522,13 @@ impl SubmitStream {
             finish(waiter, result);
         }
         true
+    }
+
+    /// Records that the remaining batches of `collection` belong after `seq_id`.
+    fn expect_after(&mut self, collection: &str, seq_id: SeqId) {
+        for batch in self.in_flight.iter_mut().filter(|batch| batch.request.collection == collection) {
+            batch.must_follow = batch.must_follow.max(Some(seq_id));
+        }
     }
 
     fn outcome_unknown(&self, reason: &str) -> Error {

@@ -6,7 +6,9 @@ use stratalog::internal::{Cancellation, Epoch};
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
-use crate::support::{A, B, Transaction, collection, contents, on_insert, open, record, schema};
+use crate::support::{
+    A, B, Transaction, address, collection, contents, on_insert, open, record, schema, sql,
+};
 
 /// Appends to `A` and then to `B`. Returns a transaction that holds up the appends to `A`, and whose commit loses `B`,
 /// like a failover to a standby that lags.
@@ -107,4 +109,34 @@ fn stream_continues_only_after_an_error_that_is_final() {
     // A migration rejects writes with this code, and makes the log writable again if it fails.
     assert_cancelled(submit_after("raise sqlstate 'SL001'"));
     assert_eq!(contents(&log, A), ["next"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn batch_that_has_overtaken_a_refused_one_is_not_acknowledged() {
+    let schema = schema();
+    let log = open(&schema);
+    let service = Daemon::start(&log);
+    let client = stratalog_client::connect(&service.url).unwrap();
+    let id = collection(3);
+    sql(&address(), &format!("create sequence {schema}.attempts"));
+    let refuse_once = "if nextval('attempts') = 1 then raise disk_full; end if";
+    on_insert(&schema, &format!("if new.collection = '{id}' then {refuse_once}; end if"));
+
+    // This batch is resent, so the client never reads the first answers to the other two.
+    let failover = begin_lossy_failover(&schema, &log);
+    let blocked = submit(&client, "blocked");
+    failover.wait_until_blocking();
+    let first = client.collection(id).submit(&[record("first")]).unwrap();
+    let is_refused = format!("select is_called from {schema}.attempts");
+    wait_until("the first batch is refused", || sql(&address(), &is_refused) == "t");
+    let second = client.collection(id).submit(&[record("second")]).unwrap();
+    wait_until("the second batch is stored", || !contents(&log, id).is_empty());
+    failover.commit();
+
+    blocked.wait().unwrap();
+    first.wait().unwrap();
+    let result = second.wait();
+    assert!(matches!(result, Err(Error::OutcomeUnknown { .. })), "{result:?}");
+    assert_eq!(contents(&log, id), ["second", "first"]);
 }
