@@ -29,7 +29,7 @@ const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::te
 /// The timeout of a first attempt, which detects a hung primary. It grows linearly with each slow attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `expire_requests` keeps the result of a write, and hence for how long repeating it is safe.
-const RESULT_LIFETIME: Duration = Duration::from_hours(24);
+pub(crate) const RESULT_LIFETIME: Duration = Duration::from_hours(24);
 /// The period after a barrier during which reads that return nothing new need no further barrier.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 /// The size of a readiness check after the disk was full. A small row may fit into a page that already exists.

@@ -24,6 +24,7 @@ use tokio::time::{self, Instant};
 use self::batch::Part;
 pub(crate) use self::batch::QueuedBatch;
 use self::waiting::Waiting;
+use crate::database::RESULT_LIFETIME;
 use crate::pipeline::{Pipeline, Place};
 use crate::query::{Outcome, Response};
 use crate::store::Store;
@@ -123,13 +124,9 @@ impl AppendQueue {
         place: Option<Place>,
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let deadline = group.iter().map(Part::deadline).min().unwrap_or_else(Instant::now);
         let known = *self.store.last_append.lock();
         self.cancel_batches_from_before_loss(&group);
-        // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
-        // a cancelled batch, so a delayed first attempt could still write that batch.
-        let query = |caller, number| statement::query(&group, permit.is_some(), caller, number, known);
-        let response = self.store.database.call_idempotent(query, deadline).await;
+        let response = self.send(&group, permit.is_some(), known).await;
         drop(permit);
         let may_have_committed = matches!(response, Ok(_) | Err(Error::OutcomeUnknown { .. }));
         if !may_have_committed && group.len() > 1 && group.iter().any(|part| Instant::now() < part.deadline())
@@ -155,6 +152,29 @@ impl AppendQueue {
             Err(error) => finished.extend(group.into_iter().map(|part| (part, Err(error.clone())))),
         }
         self.finish(finished, place);
+    }
+
+    /// Sends a group as one request, which takes effect at most once.
+    async fn send(&self, group: &[Part], may_wait: bool, known: (StreamId, SeqId)) -> Result<Response> {
+        let deadline = group.iter().map(Part::deadline).min().unwrap_or_else(Instant::now);
+        let inquiry_deadline = deadline.min(Instant::now() + RESULT_LIFETIME);
+        let mut request = None;
+        // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
+        // a cancelled batch, so a delayed first attempt could still write that batch.
+        let query = |caller, number| {
+            request = Some((caller, number));
+            statement::query(group, may_wait, caller, number, known)
+        };
+        let response = self.store.database.call_idempotent(query, deadline).await;
+        // One collection may have failed the retry, but the others cannot go on without it until the outcome is known.
+        if let (Err(Error::OutcomeUnknown { .. }), Some((caller, number))) = (&response, request)
+            && group.len() > 1
+            && Instant::now() < inquiry_deadline
+        {
+            let inquiry = statement::inquiry(group, caller, number, known);
+            return self.store.database.call(&inquiry, inquiry_deadline).await.or(response);
+        }
+        response
     }
 
     /// Makes the service's clients resend the batches that were queued before a loss was found.

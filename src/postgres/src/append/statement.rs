@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::batch::{Part, QueuedBatch};
 use crate::payload::{self, TARGET_ROW_BYTES};
-use crate::query::{Query, params, to_bigint, uuid};
+use crate::query::{Param, Query, params, to_bigint, uuid};
 
 /// The arrays of rows are sent as text. Their binary form needs the IDs of their types, which a restore changes, and
 /// assembling them from an array for each field would add eighteen parameters.
@@ -53,6 +53,16 @@ pub(super) fn query(
         is_shared: group.len() > 1,
         ..Query::write(APPEND, params)
     }
+}
+
+/// Builds an attempt of the same request without any `targets`, which writes no batch.
+///
+/// It returns the result of an earlier attempt that has committed. Otherwise it skips each collection as if that were locked,
+/// and stores that result, so that no earlier attempt can commit later.
+pub(super) fn inquiry(group: &[Part], caller: Uuid, number: i64, known: (StreamId, SeqId)) -> Query {
+    let mut query = query(group, false, caller, number, known);
+    query.params[0] = Param::new(Vec::<Uuid>::new());
+    Query { is_shared: false, ..query }
 }
 
 /// The parameters that describe the batches. Their positions and indexes count from 1.

@@ -67,11 +67,14 @@ impl Proxy {
             let _ = io::copy(&mut from, &mut to);
             to.shutdown(Shutdown::Both)
         });
-        thread::spawn(move || self.forward_responses(server, client));
+        thread::spawn(move || {
+            let _ = self.forward_responses(server, &client);
+            client.shutdown(Shutdown::Both)
+        });
     }
 
     /// See <https://www.postgresql.org/docs/current/protocol-message-formats.html>.
-    fn forward_responses(&self, mut server: TcpStream, mut client: TcpStream) -> io::Result<()> {
+    fn forward_responses(&self, mut server: TcpStream, mut client: &TcpStream) -> io::Result<()> {
         let mut send = |tag: u8, body: &[u8]| {
             let length = (body.len() as u32 + 4).to_be_bytes();
             client.write_all(&[&[tag][..], &length, body].concat())
@@ -196,5 +199,52 @@ fn collection_that_fails_a_deferred_check_does_not_fail_the_others() {
             healthy.unwrap();
             assert_eq!([A, B].map(|id| contents(&log, id).len()), [0, 1]);
         }
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn collection_that_fails_in_a_retry_does_not_fail_the_others() {
+    for is_pooler in [false, true] {
+        let schema = schema();
+        let (_, log) = Proxy::connect(&schema, is_pooler);
+        sql(&direct_address(), &format!("create sequence {schema}.attempts"));
+        let failures = format!(
+            "if new.collection = '{A}' then
+                if nextval('attempts') = 1 then perform pg_terminate_backend(pg_backend_pid()), pg_sleep(1); end if;
+                raise data_corrupted;
+            end if"
+        );
+        on_insert(&schema, &failures);
+        let [failed, healthy] = append_group(&schema, &log);
+        healthy.unwrap();
+        assert!(matches!(failed, Err(Error::Remote { .. })), "{failed:?}");
+        assert_eq!([A, B].map(|id| contents(&log, id).len()), [0, 1]);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn group_that_has_committed_is_acknowledged_although_its_retry_fails() {
+    for is_pooler in [false, true] {
+        let schema = schema();
+        let (proxy, log) = Proxy::connect(&schema, is_pooler);
+        let warn = format!("raise warning '{COMMITTING}'");
+        on_commit(&schema, "batches", &format!("new.collection = '{A}'"), &warn);
+        let definition = sql(
+            &direct_address(),
+            &format!("select pg_get_functiondef('{schema}.lock_collections'::regproc)"),
+        );
+        let damage = format!(
+            "\nbegin if '{A}' = any(targets) and exists (select from batches where collection = '{A}') then
+                raise data_corrupted;
+            end if;\n"
+        );
+        let replacement = definition.replace("\nbegin\n", &damage);
+        sql(&direct_address(), &format!("set local search_path = {schema}; {replacement}"));
+        for result in proxy.with_error("57014", || append_group(&schema, &log)) {
+            assert_eq!(result.unwrap().first_log_offset, LogOffset(1));
+        }
+        assert_eq!([A, B].map(|id| contents(&log, id)), [["a"], ["a"]]);
     }
 }
