@@ -59,6 +59,10 @@ const LAST_BATCH: &str =
     "select number, input_position from requests where caller = $1 and collection is not null";
 const DELETE: &str = "select * from report(null, delete_collections($1, $2, $3))";
 const PURGE: &str = "select blocking_cursor, report.* from purge_collection($1, $2), report($1, results)";
+/// The result is stored, because a retry would otherwise report the mark that its first attempt has set.
+const SET_MIGRATED: &str = "
+    select number = 1 as previous from unnest(coalesce(
+        load_results($2, $3), store_results($2, $3, result('done', number => set_migrated($1)::int))))";
 const HAVING_ATTRIBUTE: &str = "
     select collection from (select * from attributes where collection = any($1) offset 0) own where key = $2";
 const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
@@ -529,8 +533,13 @@ impl Backend for PostgresBackend {
 
     fn set_migrated(&self, is_migrated: bool) -> Result<bool> {
         // This write must not call `check_version`, which fails once the log is marked.
-        let query = Query::write("select set_migrated($1)", params![is_migrated]).unversioned();
-        get(self.store.call(query)?.row()?, "set_migrated")
+        let query = move |caller, number| {
+            Query::write(SET_MIGRATED, params![is_migrated, caller, number]).unversioned()
+        };
+        let response = self
+            .store
+            .run(|store| async move { store.database.call_idempotent(query, store.deadline()).await })?;
+        get(response.row()?, "previous")
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {

@@ -248,3 +248,15 @@ fn group_that_has_committed_is_acknowledged_although_its_retry_fails() {
         assert_eq!([A, B].map(|id| contents(&log, id)), [["a"], ["a"]]);
     }
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn migration_does_not_take_its_own_mark_for_an_earlier_one() {
+    for is_pooler in [false, true] {
+        let schema = schema();
+        let (proxy, log) = Proxy::connect(&schema, is_pooler);
+        on_commit(&schema, "metadata", "true", &format!("raise warning '{COMMITTING}'"));
+        let set = |value| proxy.with_error("57014", || log.admin().set_migrated(value)).unwrap();
+        assert_eq!([true, true, false, false].map(set), [false, true, true, false]);
+    }
+}
