@@ -16,9 +16,15 @@ use crate::support::*;
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
+enum Service {
+    InProcess(Box<TestServer>),
+    /// A PostgreSQL backend shares its epochs with the clients in its process, so its retries would fence their calls.
+    Daemon(Daemon),
+}
+
 struct Remote {
     client: Ingest,
-    service: Option<TestServer>,
+    service: Option<Service>,
     log: TestLog,
     /// Replaces the log directory, whose syncs would dominate the run time.
     storage: MemoryStorage,
@@ -30,28 +36,38 @@ impl Remote {
     }
 
     fn start(log: TestLog, storage: MemoryStorage) -> Self {
+        // None of these collections is Chroma's.
+        let chroma = RUNTIME.block_on(async { Chroma::start() });
+        if is_postgres() {
+            let mut command = Daemon::command(&log);
+            command.env("STRATALOG_CHROMA_SYSDB", chroma.address.to_string());
+            command.env("STRATALOG_ALLOW_RESET", "true").env("STRATALOG_POSTGRES__POOL_SIZE", "8");
+            let (daemon, address) = Daemon::spawn(&mut command);
+            return Remote { client: connect(address), service: Some(Service::Daemon(daemon)), log, storage };
+        }
         // With small segments, purges also reclaim files.
         let options = IngestOptions::new().log(testkit::small_options().max_batch_records(MAX_BATCH_RECORDS));
-        let ingest =
-            if is_postgres() { log.open() } else { options.open_storage(Arc::new(storage.clone())).unwrap() };
+        let ingest = options.open_storage(Arc::new(storage.clone())).unwrap();
         let service = RUNTIME.block_on(TestServer::with_ingest(ingest, |config| {
             log.configure(config);
-            // None of these collections is Chroma's.
-            Chroma::start().configure(config);
+            chroma.configure(config);
             config.allow_reset = true;
         }));
-        let address = if is_postgres() {
-            service.address
-        } else {
-            RUNTIME.block_on(proxy::flaky(service.address, fastrand::u64(..)))
-        };
-        Remote { client: connect(address), service: Some(service), log, storage }
+        let address = RUNTIME.block_on(proxy::flaky(service.address, fastrand::u64(..)));
+        Remote {
+            client: connect(address),
+            service: Some(Service::InProcess(Box::new(service))),
+            log,
+            storage,
+        }
     }
 
     fn shutdown(&mut self) {
         let _ = self.client.close();
-        if let Some(service) = self.service.take() {
-            RUNTIME.block_on(service.shutdown());
+        match self.service.take() {
+            Some(Service::InProcess(service)) => RUNTIME.block_on(service.shutdown()),
+            Some(Service::Daemon(daemon)) => daemon.terminate(),
+            None => {}
         }
     }
 }
