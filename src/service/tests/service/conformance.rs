@@ -42,6 +42,8 @@ impl Remote {
             let mut command = Daemon::command(&log);
             command.env("STRATALOG_CHROMA_SYSDB", chroma.address.to_string());
             command.env("STRATALOG_ALLOW_RESET", "true").env("STRATALOG_POSTGRES__POOL_SIZE", "8");
+            // A batch with the most records that PostgreSQL allows must fit in a message.
+            command.env("STRATALOG_LIMITS__MAX_MESSAGE_BYTES", (80 << 20).to_string());
             let (daemon, address) = Daemon::spawn(&mut command);
             return Remote { client: connect(address), service: Some(Service::Daemon(daemon)), log, storage };
         }
