@@ -73,8 +73,8 @@ jobs:
       # The cache is saved without root.
       - run: sudo chown -R "$USER" target ~/.cargo
 
-  # The next three platforms block neither a merge nor a release. The release workflow publishes their files only if
-  # their tests pass there.
+  # The next three platforms block neither a merge nor a release. The release workflow publishes files for ARM64 and
+  # macOS only if their tests pass there, and none for Windows.
   arm:
     if: github.event_name != 'schedule'
     continue-on-error: true
