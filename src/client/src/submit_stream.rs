@@ -174,6 +174,13 @@ impl InFlightBatch {
         self.attempts == Attempts::MaybeWritten
     }
 
+    /// Returns whether an earlier attempt has stored the batch ahead of one that was submitted before it.
+    fn has_overtaken(&self, appended: &Appended) -> bool {
+        self.may_be_written()
+            && appended.is_repeated
+            && appended.last_seq_id().is_some_and(|last| Some(last) < self.must_follow)
+    }
+
     fn is_awaited(&self) -> bool {
         self.waiter.is_some() && !self.cancellation.is_cancelled()
     }
@@ -492,14 +499,9 @@ impl SubmitStream {
         self.release(&batch, &result);
         let result = match result {
             // The service refused an earlier batch and stored this one, and then both answers were lost.
-            Ok(appended)
-                if batch.temporary.is_some()
-                    && appended.is_repeated
-                    && appended.last_seq_id() < batch.must_follow =>
-            {
-                Err(self
-                    .outcome_unknown("the batch was stored ahead of an earlier one, which had to be resent"))
-            }
+            Ok(appended) if batch.has_overtaken(&appended) => Err(self.outcome_unknown(
+                "the batch was stored ahead of an earlier one, which had to be resent and may have undone it",
+            )),
             Err(Error::Log(LogError::SequenceReused { .. })) if batch.temporary.is_some() => {
                 Err(self.outcome_unknown("the collection was deleted before the batch was acknowledged"))
             }

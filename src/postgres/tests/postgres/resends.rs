@@ -1,8 +1,8 @@
 //! When a client of the service has to send a batch again, its later batches must not be written first.
 
-use stratalog::Error as LogError;
 use stratalog::ingest::{Error, Ingest, PendingAppend};
 use stratalog::internal::{Cancellation, Epoch};
+use stratalog::{Batch, Error as LogError, ProducerId};
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
@@ -114,6 +114,21 @@ fn stream_continues_only_after_an_error_that_is_final() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn batch_that_has_overtaken_a_refused_one_is_not_acknowledged() {
+    overtake_refused_batch(batch("first"), batch("second"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn batch_that_has_overtaken_one_of_another_producer_is_not_acknowledged() {
+    let [first, second] = [1, 2].map(ProducerId::from_u128);
+    overtake_refused_batch(batch("first").producer(first, 1), batch("second").producer(second, 1));
+}
+
+fn batch(id: &str) -> Batch {
+    Batch::encode(&[record(id)]).unwrap()
+}
+
+fn overtake_refused_batch(first: Batch, second: Batch) {
     let schema = schema();
     let log = open(&schema);
     let service = Daemon::start(&log);
@@ -127,10 +142,10 @@ fn batch_that_has_overtaken_a_refused_one_is_not_acknowledged() {
     let failover = begin_lossy_failover(&schema, &log);
     let blocked = submit(&client, "blocked");
     failover.wait_until_blocking();
-    let first = client.collection(id).submit(&[record("first")]).unwrap();
+    let first = client.collection(id).submit(first).unwrap();
     let is_refused = format!("select is_called from {schema}.attempts");
     wait_until("the first batch is refused", || sql(&address(), &is_refused) == "t");
-    let second = client.collection(id).submit(&[record("second")]).unwrap();
+    let second = client.collection(id).submit(second).unwrap();
     wait_until("the second batch is stored", || !contents(&log, id).is_empty());
     failover.commit();
 
