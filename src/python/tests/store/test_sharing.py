@@ -378,7 +378,8 @@ FORKS = """if True:
 
 @pytest.mark.parametrize("ending", ["exit", "kill"])
 def test_fork_is_a_guest_and_then_the_owner(ending, tmp_path):
-    command = [sys.executable, "-c", FORKS, ending]
+    # Since version 3.12, Python warns when a process that has threads forks.
+    command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", FORKS, ending]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT)
     assert (result.stdout, result.stderr) == ("parent guest owner\n", "")
 
