@@ -37,10 +37,9 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.stages }}
+      # The gate installs PostgreSQL 18, actionlint and cargo-deny from conda-forge.
       - if: matrix.stages == 'services'
-        uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-deny
+        uses: mamba-org/setup-micromamba@v2
       # One test mounts file systems in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.stages }}
@@ -168,5 +167,8 @@ jobs:
         run: rustup toolchain install nightly --profile minimal
       # The suites install PostgreSQL 18 and cargo-deny from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
+      # Docker's policy can drop the packets between the network namespaces of a PostgreSQL cluster.
+      - if: contains(matrix.command, 'ALL_FAULTS')
+        run: sudo iptables --policy FORWARD ACCEPT
       # Several suites mount file systems or create network namespaces.
       - run: sudo --preserve-env env "PATH=$PATH" ${{ matrix.command }}
