@@ -224,3 +224,9 @@ def test_repr() -> None:
         assert repr(ingest) == "<Ingest in memory, open>"
     assert repr(ingest) == "<Ingest in memory, closed>"
     assert stratalog.__version__
+
+
+@pytest.mark.parametrize("record", [{"id": "a"}, {}])
+def test_record_outside_a_list_is_rejected(record: Any) -> None:
+    with Ingest.ephemeral() as ingest, pytest.raises(errors.InvalidArgumentError, match="a list of dicts"):
+        ingest.collection("notes").append(record)

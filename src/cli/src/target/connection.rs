@@ -67,7 +67,8 @@ impl ConnectionArgs {
         let timeout = self.timeout.unwrap_or(Self::DEFAULT_TIMEOUT);
         self.client_options()?.deadline(timeout).connect(url).map_err(|error| {
             CliError::failed(error.to_string()).help(
-                "check the URL, the token (--token-file or STRATALOG_TOKEN) and the certificates (--tls-ca)",
+                "check that stratalogd is running at this URL, and check the token (--token-file or \
+                 STRATALOG_TOKEN) and the certificates (--tls-ca)",
             )
         })
     }

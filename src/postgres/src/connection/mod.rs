@@ -136,7 +136,7 @@ fn login_failure(error: &Error, host: &Host, password_hint: &str) -> Failure {
     } else if reason.contains("password missing") {
         password_hint
     } else if error.code() == Some(&SqlState::INVALID_PASSWORD) {
-        "update the passfile, or restart this process with the new password"
+        "correct the password in the passfile, or restart this process with the right one"
     } else if error.code() == Some(&SqlState::PROTOCOL_VIOLATION)
         && POOLER_REJECTIONS.iter().any(|text| reason.contains(text))
     {

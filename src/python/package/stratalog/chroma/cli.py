@@ -56,7 +56,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="stratalog-chroma", description="Chroma, with its data in a log.")
+    description = "Chroma, with its data in a log. This program is experimental."
+    parser = argparse.ArgumentParser(prog="stratalog-chroma", description=description)
     version = f"%(prog)s {__version__} (Chroma {chromadb.__version__})"
     parser.add_argument("--version", action="version", version=version)
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
@@ -74,7 +75,7 @@ def _parser() -> argparse.ArgumentParser:
             place.add_argument("--url", help="its server, such as http://127.0.0.1:8000")
         return command
 
-    server.add_options(add("serve", server.serve, "Serve Chroma's REST API."))
+    server.add_options(add("serve", server.serve, "Serve Chroma's REST API (experimental)."))
     option = add(
         "import", transfer.import_, "Create a database from one of stock Chroma, or from a damaged one."
     ).add_argument
