@@ -3,6 +3,9 @@
 //! Each of two runs opens the log, submits 500 Debian packages, indexes them and purges them. The consumer's
 //! durable cursor lets it continue where it stopped, including with records that arrived while it was away.
 //!
+//! It needs the feature `json`, the crates `flate2`, `tempfile` and `tracing-subscriber`, and a sample from the
+//! repository. In a clone, run:
+//!
 //! ```sh
 //! cargo run --example ingest
 //! ```

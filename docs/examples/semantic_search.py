@@ -1,6 +1,6 @@
 """Loads a sample into Chroma through a log, kills the process, and searches the recovered database.
 
-It needs the ``chroma`` extra:
+It needs the ``chroma`` extra. In a clone of the repository, run:
 
 python docs/examples/semantic_search.py tests/data/debian-packages-minilm-1000.jsonl.gz
 """

@@ -6,6 +6,7 @@
 //!
 //! The example indexes 1,000 Debian packages and searches for similar ones. Give it a directory, kill it at
 //! any time and run it again: it resumes, and prints the same answers. USearch needs a C++ compiler.
+//! In a clone of the repository, run:
 //!
 //! ```sh
 //! cargo run -p stratalog-examples --features vectors --bin vector_index [DIRECTORY]
