@@ -7,7 +7,6 @@ use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
-use pyo3::types::PyDict;
 use stratalog::ingest::{EmbeddingRef, EncodeError, Error, Metadata, OperationRef};
 
 use crate::errors::{exception, new_exception, unexpected_value};
@@ -30,9 +29,6 @@ impl Batch {
     /// Builds a batch from `OperationRecord` dicts and `LogRecord`s.
     #[staticmethod]
     fn from_dicts(py: Python<'_>, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
-        if records.is_instance_of::<PyDict>() {
-            return Err(unexpected_value("records", "a list of dicts", records.get_type()));
-        }
         let mut batch = stratalog::Batch::new();
         for (index, item) in records.try_iter()?.enumerate() {
             let item = item?;

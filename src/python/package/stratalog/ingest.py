@@ -28,7 +28,7 @@ from .base import (
     forget_subscriptions,
     timeout_after,
 )
-from .errors import ClosedError, SubscriptionFailingError, TimedOutError
+from .errors import ClosedError, InvalidArgumentError, SubscriptionFailingError, TimedOutError
 from .records import Metadata, Operation, OperationRecord
 
 _MAX_AWAITED_ATTEMPTS = 10
@@ -193,7 +193,7 @@ class Collection(BaseStream):
             SequenceReusedError: The number belongs to a different or deleted batch.
             OutcomeUnknownError: A remote log did not respond before the ``deadline``.
         """
-        batch = _native.Batch.from_dicts(list(records))
+        batch = _record_batch(records)
         return self._append(batch, producer, next_offset)
 
     def append_columns(
@@ -230,7 +230,7 @@ class Collection(BaseStream):
         Concurrent calls share a sync, and are written to a collection in the order in which they started. A
         cancelled call writes its whole batch or nothing; use ``producer`` to retry it safely.
         """
-        batch = _native.Batch.from_dicts(list(records))
+        batch = _record_batch(records)
         return await self._append_async(batch, producer, next_offset)
 
     async def append_columns_async(
@@ -555,3 +555,9 @@ def _column_batch(
         None if uris is None else _arrays.strings("uris", uris, nullable=True),
         None if metadatas is None else _arrays.column("metadatas", metadatas, "dicts"),
     )
+
+
+def _record_batch(records: Iterable[OperationRecord | _native.LogRecord]) -> _native.Batch:
+    if isinstance(records, dict):
+        raise InvalidArgumentError("records: expected a list of dicts, found one dict; put it in a list")
+    return _native.Batch.from_dicts(list(records))
