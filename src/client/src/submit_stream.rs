@@ -499,9 +499,14 @@ impl SubmitStream {
         self.release(&batch, &result);
         let result = match result {
             // The service refused an earlier batch and stored this one, and then both answers were lost.
-            Ok(appended) if batch.has_overtaken(&appended) => Err(self.outcome_unknown(
-                "the batch was stored ahead of an earlier one, which had to be resent and may have undone it",
-            )),
+            // `OutcomeUnknown` would invite a retry, which the log would acknowledge without changing the order.
+            Ok(appended) if batch.has_overtaken(&appended) => Err(Error::Remote {
+                kind: ErrorKind::Conflict,
+                message:
+                    "the batch was stored, but ahead of an earlier one that had to be resent and may have \
+                          undone it; check its records in the log, and append any correction as a new batch"
+                        .to_owned(),
+            }),
             Err(Error::Log(LogError::SequenceReused { .. })) if batch.temporary.is_some() => {
                 Err(self.outcome_unknown("the collection was deleted before the batch was acknowledged"))
             }

@@ -2,7 +2,7 @@
 
 use stratalog::ingest::{Error, Ingest, PendingAppend};
 use stratalog::internal::{Cancellation, Epoch};
-use stratalog::{Batch, Error as LogError, ProducerId};
+use stratalog::{Batch, Error as LogError, ErrorKind, ProducerId};
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
@@ -152,6 +152,6 @@ fn overtake_refused_batch(first: Batch, second: Batch) {
     blocked.wait().unwrap();
     first.wait().unwrap();
     let result = second.wait();
-    assert!(matches!(result, Err(Error::OutcomeUnknown { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::Remote { kind: ErrorKind::Conflict, .. })), "{result:?}");
     assert_eq!(contents(&log, id), ["second", "first"]);
 }

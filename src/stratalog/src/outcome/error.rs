@@ -90,12 +90,12 @@ pub enum Error {
         /// The schema in which the log was expected.
         schema: String,
     },
-    /// The server reported an error that has no more specific variant.
+    /// An error from a remote log that has no more specific variant.
     #[error("{message}")]
     Remote {
         /// The error's category.
         kind: ErrorKind,
-        /// The server's message.
+        /// A description of the error, which is usually the server's.
         message: String,
     },
     /// An error from the underlying log.
