@@ -186,6 +186,7 @@ class Collection(BaseStream):
             next_offset: If set, the batch is written only if its first record gets this log offset.
 
         Raises:
+            InvalidArgumentError: ``records`` is a single record instead of an iterable of records.
             RecordError: A record is invalid. Nothing was written.
             OffsetConflictError: ``next_offset`` did not match. Nothing was written.
             SequenceGapError: The log lacks an earlier batch of the producer. Continue after its ``last``.
