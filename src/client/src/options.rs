@@ -68,6 +68,9 @@ impl ClientOptions {
     ///
     /// [`Error::OutcomeUnknown`] remains for what cannot be repeated safely: a call such as `delete` whose result
     /// the outage has hidden, and a batch that was sent more than a day ago and never answered.
+    ///
+    /// If the outage hides the refusal of a batch, as on a full disk, a later batch can be stored ahead of it. The
+    /// later one then gets an error of the kind [`stratalog::ErrorKind::Conflict`], although it is in the log.
     #[must_use]
     pub fn deadline(mut self, deadline: impl Into<Option<Duration>>) -> Self {
         self.deadline = deadline.into().unwrap_or(NO_DEADLINE).min(NO_DEADLINE);

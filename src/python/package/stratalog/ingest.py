@@ -42,7 +42,8 @@ class ClientOptions(CommonOptions, total=False):
     """The time limit for a call in seconds, including retries. Defaults to 30.
 
     With ``None``, calls wait out an outage, and each collection's batches are stored once and in order. A
-    batch that is unanswered for a day raises ``OutcomeUnknownError``."""
+    batch that is unanswered for a day raises ``OutcomeUnknownError``. A batch that has overtaken one which
+    the service refused just before the outage raises ``ConflictError``, although it is in the log."""
     token: str
     """The service's bearer token."""
     root_certificate: bytes
@@ -193,6 +194,8 @@ class Collection(BaseStream):
             StaleSequenceError: The producer has stored a batch with this number, and later ones.
             SequenceReusedError: The number belongs to a different or deleted batch.
             OutcomeUnknownError: A remote log did not respond before the ``deadline``.
+            ConflictError: The service stored the batch ahead of an earlier one, which it refused just before
+                an outage. Check the batch's records in the log, and append any correction as a new batch.
         """
         batch = _record_batch(records)
         return self._append(batch, producer, next_offset)
