@@ -1,11 +1,15 @@
 //! A log gives back the space that it does not need, and accounts for the space that it occupies.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use std::{io, thread};
 
 use stratalog::stats::DiskUsage;
-use stratalog::storage::{DiskStorage, SimulatedStorage, Storage, Survives};
+use stratalog::storage::{DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{CompactOptions, Durability, Error, Log, Maintenance, Options};
 use testkit::clock::ClockedStorage;
+use testkit::wrapped::{Gate, Hooks, WrappedStorage};
 use testkit::{
     assert_clean, batch, file_size, open, payload, read_stream, run_threads, segment_names, stream,
     wait_until,
@@ -165,6 +169,47 @@ fn appends_and_followers_continue_while_space_is_released() {
         }
         assert_clean(&DiskStorage::existing(directory.path()).unwrap());
     }
+}
+
+#[test]
+fn compaction_releases_space_while_a_witness_is_being_written() {
+    const QUARANTINED: &str = "00000000000000000001-9000.aside";
+
+    #[derive(Default)]
+    struct SlowWrites {
+        /// Holds up a compaction at its last step before it releases space.
+        last_step: Gate,
+        started: AtomicUsize,
+    }
+
+    impl Hooks for SlowWrites {
+        fn before(&self, operation: &str, file: &str) -> io::Result<()> {
+            if operation == "remove" && file == QUARANTINED {
+                self.last_step.pass();
+            } else if operation == "write" && file.starts_with("spare") {
+                // The active segment was opened under that name.
+                self.started.fetch_add(1, Ordering::SeqCst);
+                thread::sleep(Duration::from_millis(30));
+            }
+            Ok(())
+        }
+    }
+
+    let disk = WrappedStorage::new(Arc::new(MemoryStorage::new()), SlowWrites::default());
+    let log = open(&Options::new(), &disk);
+    append(&log, 0..14, 1);
+    disk.create(QUARANTINED, 64).unwrap();
+    disk.last_step.close();
+    thread::scope(|scope| {
+        scope.spawn(|| log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap());
+        disk.last_step.wait_until_blocked();
+        disk.started.store(0, Ordering::SeqCst);
+        log.stream(stream(0)).append(["record"]).unwrap();
+        wait_until("a witness follows the record", || disk.started.load(Ordering::SeqCst) >= 2);
+        disk.last_step.open();
+    });
+    let usage = usage(&log);
+    assert!(usage.preallocated_bytes < MIB, "{usage:?}");
 }
 
 #[test]
