@@ -10,6 +10,8 @@ use stratalog::ingest::{Ingest, OperationRecord, Subscriptions};
 use stratalog::{Start, SubscribeOptions};
 use testkit::{TIMEOUT, run_threads, sized};
 
+use crate::in_own_process;
+
 const DIRECTORY: &str = "STRATALOG_TEST_DIRECTORY";
 const CONSUMERS: [&str; 2] = ["search", "billing"];
 const TENANT_DELETED: &str = "$tenant-deleted";
@@ -65,6 +67,11 @@ fn no_index_keeps_a_deleted_tenant() {
     if let Some(root) = env::var_os(DIRECTORY) {
         return run_service(Path::new(&root), 1_000);
     }
+    // Other tests fork this process in a loop, which in a sandbox can starve the consumers.
+    in_own_process(kill_and_restart_service);
+}
+
+fn kill_and_restart_service() {
     let root = tempfile::tempdir().unwrap();
     for _ in 0..env::var("KILLS").map_or(sized(2, 6), |kills| kills.parse().unwrap()) {
         let mut command = Command::new(env::current_exe().unwrap());
