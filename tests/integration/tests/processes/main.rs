@@ -26,7 +26,6 @@ use std::thread;
 
 use stratalog::Log;
 
-/// Runs the calling test again in a new process, which calls `test`.
 #[cfg(target_os = "linux")]
 fn in_own_process(test: impl FnOnce()) {
     const IS_CHILD: &str = "STRATALOG_TEST_CHILD";
