@@ -26,7 +26,7 @@ use std::thread;
 
 use stratalog::Log;
 
-#[cfg(target_os = "linux")]
+/// Runs the calling test again in a new process, which calls `test`.
 fn in_own_process(test: impl FnOnce()) {
     const IS_CHILD: &str = "STRATALOG_TEST_CHILD";
     if std::env::var_os(IS_CHILD).is_some() {
