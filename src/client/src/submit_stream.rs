@@ -47,6 +47,10 @@ const MAX_RESEND_AGE: Duration = Duration::from_secs(24 * 3600);
 /// The reason reported when a batch times out on a healthy connection.
 const TIMED_OUT: &str = "timed out waiting for a response";
 
+/// The message for a batch that has overtaken a refused one.
+const STORED_OUT_OF_ORDER: &str = "the batch was stored, but ahead of an earlier one that had to be resent \
+    and may have undone it; check its records in the log, and append any correction as a new batch";
+
 /// A batch that the service has not yet acknowledged.
 #[derive(Debug)]
 pub(crate) struct InFlightBatch {
@@ -500,13 +504,9 @@ impl SubmitStream {
         let result = match result {
             // The service refused an earlier batch and stored this one, and then both answers were lost.
             // `OutcomeUnknown` would invite a retry, which the log would acknowledge without changing the order.
-            Ok(appended) if batch.has_overtaken(&appended) => Err(Error::Remote {
-                kind: ErrorKind::Conflict,
-                message:
-                    "the batch was stored, but ahead of an earlier one that had to be resent and may have \
-                          undone it; check its records in the log, and append any correction as a new batch"
-                        .to_owned(),
-            }),
+            Ok(appended) if batch.has_overtaken(&appended) => {
+                Err(Error::Remote { kind: ErrorKind::Conflict, message: STORED_OUT_OF_ORDER.to_owned() })
+            }
             Err(Error::Log(LogError::SequenceReused { .. })) if batch.temporary.is_some() => {
                 Err(self.outcome_unknown("the collection was deleted before the batch was acknowledged"))
             }
