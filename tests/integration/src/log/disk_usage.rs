@@ -200,14 +200,17 @@ fn compaction_releases_space_while_a_witness_is_being_written() {
     append(&log, 0..14, 1);
     disk.create(QUARANTINED, 64).unwrap();
     disk.last_step.close();
-    thread::scope(|scope| {
-        scope.spawn(|| log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap());
-        disk.last_step.wait_until_blocked();
-        disk.started.store(0, Ordering::SeqCst);
-        log.stream(stream(0)).append(["record"]).unwrap();
-        wait_until("a witness follows the record", || disk.started.load(Ordering::SeqCst) >= 2);
-        disk.last_step.open();
+    // A scoped thread would keep a failed test waiting at the gate.
+    let compaction = thread::spawn({
+        let log = log.clone();
+        move || log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap()
     });
+    disk.last_step.wait_until_blocked();
+    disk.started.store(0, Ordering::SeqCst);
+    log.stream(stream(0)).append(["record"]).unwrap();
+    wait_until("a witness follows the record", || disk.started.load(Ordering::SeqCst) >= 2);
+    disk.last_step.open();
+    compaction.join().unwrap();
     let usage = usage(&log);
     assert!(usage.preallocated_bytes < MIB, "{usage:?}");
 }

@@ -67,7 +67,7 @@ fn no_index_keeps_a_deleted_tenant() {
     if let Some(root) = env::var_os(DIRECTORY) {
         return run_service(Path::new(&root), 1_000);
     }
-    // Other tests fork this process in a loop, which in a sandbox can starve the consumers.
+    // Other tests fork this process in a loop, which is slow in a sandbox and may hold up the consumers.
     in_own_process(kill_and_restart_service);
 }
 
