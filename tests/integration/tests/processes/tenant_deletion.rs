@@ -38,7 +38,9 @@ fn start_consumer(ingest: &Ingest, root: &Path, cursor: &str) -> Subscriptions {
 fn delete_tenant(ingest: &Ingest, consumers: &[Subscriptions], tenant: &str) {
     let last = ingest.submit_embedding(tenant, &OperationRecord::delete(TENANT_DELETED)).unwrap();
     for consumer in consumers {
-        consumer.wait_for(tenant, last, TIMEOUT).unwrap();
+        if let Err(error) = consumer.wait_for(tenant, last, TIMEOUT) {
+            panic!("{error}: {:?}", consumer.status());
+        }
     }
     ingest.delete_log(tenant).unwrap();
 }
@@ -83,7 +85,8 @@ fn kill_and_restart_service() {
         child.kill().unwrap();
         child.wait().unwrap();
     }
-    run_service(root.path(), 0);
+    // A kill hides a thread that is stuck, so these rounds must run to their end.
+    run_service(root.path(), 3);
     for cursor in CONSUMERS {
         assert_eq!(fs::read_dir(root.path().join(cursor)).unwrap().count(), 0, "{cursor}");
     }
