@@ -2,6 +2,7 @@
 //! lock at the time of the fork.
 #![allow(unsafe_code)]
 
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread;
@@ -60,6 +61,17 @@ fn run_in_child(run: impl FnOnce() -> usize) -> Option<i32> {
     None
 }
 
+/// Runs `test` in its own process, whose forked children can start threads.
+///
+/// Rust's handler for stack overflows takes a global lock whenever a thread starts or exits, and a child can
+/// inherit that lock while it is held. Ignoring both of its signals keeps the runtime from installing the
+/// handler, which a host such as Python also lacks. A real fault still terminates the process.
+fn in_forkable_process(test: impl FnOnce()) {
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"trap '' SEGV BUS; exec "$0" "$@""#]).arg(std::env::current_exe().unwrap());
+    crate::rerun_with(command, test);
+}
+
 #[test]
 fn log_calls_fail_in_child() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,19 +110,18 @@ fn log_calls_fail_in_child() {
 
 #[test]
 fn child_runs_its_own_logs_on_its_own_threads() {
-    // Threads of other tests could hold a lock of the standard library during the fork.
-    crate::in_own_process(|| fork_children(40));
+    in_forkable_process(|| fork_children(40));
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn child_runs_its_own_logs_exhaustive() {
-    crate::in_own_process(|| fork_children(5_000));
+    in_forkable_process(|| fork_children(5_000));
 }
 
 #[test]
 fn child_is_unaffected_by_the_applications_parked_threads() {
-    crate::in_own_process(|| {
+    in_forkable_process(|| {
         let _uncontended = testkit::open(&testkit::manual_options(), &MemoryStorage::new());
         for _ in 0..20 {
             let parked = Arc::new(Barrier::new(2));

@@ -28,11 +28,15 @@ use stratalog::Log;
 
 /// Runs the calling test again in a new process, which calls `test`.
 fn in_own_process(test: impl FnOnce()) {
+    rerun_with(Command::new(std::env::current_exe().unwrap()), test);
+}
+
+/// Like [`in_own_process`], but starts this program through `command`.
+fn rerun_with(mut command: Command, test: impl FnOnce()) {
     const IS_CHILD: &str = "STRATALOG_TEST_CHILD";
     if std::env::var_os(IS_CHILD).is_some() {
         return test();
     }
-    let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["--exact", thread::current().name().unwrap(), "--nocapture", "--include-ignored"])
         .env(IS_CHILD, "1");
