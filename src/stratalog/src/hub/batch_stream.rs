@@ -148,6 +148,7 @@ impl Calls {
     }
 
     async fn read(&self, mut pull: Pull) -> Result<(Pull, Vec<Record>)> {
+        pull.check_process()?;
         let interrupt = self.interrupt();
         let read = move || (pull.interruptibly(&interrupt, |pull| pull.next_batch(Duration::ZERO)), pull);
         let (batch, pull) = self.pool.run(read)?.await;

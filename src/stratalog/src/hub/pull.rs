@@ -285,6 +285,7 @@ impl Pull {
 
     /// Like [`try_next_batch`](Self::try_next_batch), but saves the cursor if the consumer is about to wait or stop.
     fn read_or_save(&mut self) -> Result<Option<Vec<Record>>> {
+        self.check_process()?;
         self.wait_error.take().map_or(Ok(()), Err)?;
         self.waker.reset();
         let result = self.try_next_batch().map_err(|error| error.named(&self.stream));
@@ -364,14 +365,20 @@ impl Pull {
 
     /// Prepares to wait for a commit. Returns `false` if the caller should read again instead.
     fn prepare_wait(&mut self) -> Result<bool> {
+        self.check_process()?;
         self.reader.rewind();
         self.state.scheduler().suspend_pull(self.state.feed.as_ref(), self.end, &self.waker)
+    }
+
+    /// Fails in a forked child, which must not take a lock or wait for its parent's threads.
+    pub(super) fn check_process(&self) -> Result<()> {
+        self.state.feed.check_process()
     }
 }
 
 impl Drop for Pull {
     fn drop(&mut self) {
-        if self.state.feed.check_process().is_err() {
+        if self.check_process().is_err() {
             return;
         }
         self.state.dispatcher.remove_pull(self.stream.id(), &self.waker);

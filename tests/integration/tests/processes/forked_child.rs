@@ -8,7 +8,9 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use stratalog::ingest::{self, Ingest, OperationRecord};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     Batch, Durability, Error, Log, Options, PendingAppend, ProducerId, PullOptions, Reader, SeqId, Start,
@@ -225,4 +227,45 @@ fn hub_calls_fail_in_child() {
         results
     });
     assert_eq!(results, vec![Some(5); CHILDREN]);
+}
+
+#[test]
+fn idle_pull_does_not_wait_in_child() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = Log::open(dir.path()).unwrap();
+    let mut pull = log.stream("stream").pull(PullOptions::new()).unwrap();
+    assert!(pull.next_batch(Duration::ZERO).unwrap().is_empty());
+    let rejected = run_in_child(|| {
+        pollster::block_on(pull.readable());
+        matches!(pull.next_batch(None), Err(Error::WrongProcess { .. })).into()
+    });
+    assert_eq!(rejected, Some(1));
+}
+
+#[test]
+fn batch_stream_fails_in_child() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = Log::open(dir.path()).unwrap();
+    log.stream("stream").append(["record"]).unwrap();
+    let mut batches = log.stream("stream").pull(PullOptions::new()).unwrap().into_stream();
+    let mut next = || pollster::block_on(batches.next());
+    assert_eq!(next().unwrap().unwrap().len(), 1);
+    assert_eq!(run_in_child(|| matches!(next(), Some(Err(Error::WrongProcess { .. }))).into()), Some(1));
+}
+
+#[test]
+fn consumer_of_all_collections_fails_in_child() {
+    let dir = tempfile::tempdir().unwrap();
+    let ingest = Ingest::open(dir.path()).unwrap();
+    let consumer =
+        ingest.subscribe_all(SubscribeOptions::from(Start::cursor("index")), |_, _| Ok(())).unwrap();
+    let last = ingest.submit_embedding("tenant", &OperationRecord::upsert("id")).unwrap();
+    let rejected = run_in_child(|| {
+        let results = [consumer.status().map(drop), consumer.wait_for("tenant", last, None)];
+        results
+            .iter()
+            .filter(|result| matches!(result, Err(ingest::Error::Log(Error::WrongProcess { .. }))))
+            .count()
+    });
+    assert_eq!(rejected, Some(2));
 }

@@ -83,6 +83,7 @@ impl Subscriptions {
     /// and the errors that are [common to all methods](Ingest#errors).
     pub fn status(&self) -> Result<Vec<CollectionProgress>> {
         let Supervisor { ingest, roster, cursor, .. } = &*self.0;
+        ingest.feed().check_process()?;
         let backlogs = ingest.backlogs(cursor, 1)?;
         roster.check_running()?;
         let mut lags: BTreeMap<StreamId, u64> =
@@ -130,6 +131,7 @@ impl Subscriptions {
         timeout: impl Into<Option<Duration>>,
     ) -> Result<()> {
         let Supervisor { ingest, roster, .. } = &*self.0;
+        ingest.feed().check_process()?;
         let collection = collection.into();
         let deadline = timeout.into().and_then(|timeout| Instant::now().checked_add(timeout));
         let late = Interrupt::soon_after(deadline);
