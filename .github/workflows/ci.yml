@@ -73,12 +73,12 @@ jobs:
       - run: sudo chown -R "$USER" target ~/.cargo
 
   # The next three platforms block neither a merge nor a release. The release workflow publishes files for ARM64 and
-  # macOS only if their tests pass there, and none for Windows.
+  # macOS only if their tests pass there, and none for Windows. Their time limits are on the steps, because a job that
+  # exceeds its own limit is cancelled, which `continue-on-error` does not excuse.
   arm:
     if: github.event_name != 'schedule'
     continue-on-error: true
     runs-on: ubuntu-24.04-arm
-    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
         with:
@@ -86,12 +86,12 @@ jobs:
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: cargo test --locked --config .ci/full.toml --no-fail-fast
+        timeout-minutes: 45
 
   macos:
     if: github.event_name != 'schedule'
     continue-on-error: true
     runs-on: macos-15
-    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
         with:
@@ -99,7 +99,9 @@ jobs:
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
+        timeout-minutes: 15
       - run: cargo test --locked --config .ci/full.toml --no-fail-fast -p stratalog -p stratalog-integration
+        timeout-minutes: 45
       # A release builds these too.
       - run: cargo check --locked --all-features -p stratalog-cli -p stratalog-service -p stratalog-python
 
@@ -107,7 +109,6 @@ jobs:
     if: github.event_name != 'schedule'
     continue-on-error: true
     runs-on: windows-2025
-    timeout-minutes: 45
     steps:
       # The crates contain symbolic links, and the tests compare files byte for byte.
       - run: git config --global core.symlinks true && git config --global core.autocrlf false
@@ -117,7 +118,9 @@ jobs:
       - run: rustup default 1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
+        timeout-minutes: 15
       - run: cargo test --locked --config .ci/full.toml --no-fail-fast -p stratalog -p stratalog-integration
+        timeout-minutes: 45
 
   explore:
     if: github.event_name == 'schedule'
@@ -170,5 +173,7 @@ jobs:
       # Docker's policy can drop the packets between the network namespaces of a PostgreSQL cluster.
       - if: contains(matrix.command, 'ALL_FAULTS')
         run: sudo iptables --policy FORWARD ACCEPT
+      # The suite of other environments mounts file systems in a user namespace, which Ubuntu forbids by default.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # Several suites mount file systems or create network namespaces.
       - run: sudo --preserve-env env "PATH=$PATH" ${{ matrix.command }}

@@ -34,7 +34,8 @@ jobs:
       - run: .ci/run semver advisories
 
   # Only Linux on x86-64 must pass. The job `ci` tests that platform. Any other runs its tests before it builds a file or
-  # an image, so that a failure leaves nothing to publish.
+  # an image, so that a failure leaves nothing to publish. The steps that run tests have time limits, so that a hang
+  # counts as a failure. A job that exceeded its own limit would be cancelled, and would stop the release.
   linux:
     strategy:
       matrix:
@@ -54,8 +55,10 @@ jobs:
           toolchain: 1.95.0
       - if: matrix.arch != 'x86_64'
         run: cargo test --locked --config .ci/full.toml
+        timeout-minutes: 45
       - run: /opt/python/cp311-cp311/bin/python .ci/pages --write
       - run: /opt/python/cp311-cp311/bin/python .ci/release
+        timeout-minutes: 120
       - uses: actions/upload-artifact@v4
         with:
           name: files-linux-${{ matrix.arch }}
@@ -73,8 +76,10 @@ jobs:
           python-version: "3.11"
       - run: rustup default 1.95.0
       - run: cargo test --locked --config .ci/full.toml -p stratalog -p stratalog-integration
+        timeout-minutes: 45
       - run: .ci/pages --write
       - run: .ci/release
+        timeout-minutes: 120
       - uses: actions/upload-artifact@v4
         with:
           name: files-macos
@@ -96,6 +101,7 @@ jobs:
           persist-credentials: false
       - if: matrix.arch != 'amd64'
         run: rustup default 1.95.0 && cargo test --locked --config .ci/full.toml
+        timeout-minutes: 45
       - run: docker build -f docs/deploy/Containerfile -t "$IMAGE" .
       - name: Test the image
         timeout-minutes: 5
@@ -103,11 +109,11 @@ jobs:
           docker run --rm --entrypoint stratalog "$IMAGE" demo
           docker run --detach --name log "$IMAGE"
           until docker exec log stratalog stat --log http://127.0.0.1:50051; do sleep 1; done
-      - run: docker save -o image.tar "$IMAGE"
+      - run: docker save -o ${{ matrix.arch }}.tar "$IMAGE"
       - uses: actions/upload-artifact@v4
         with:
           name: image-${{ matrix.arch }}
-          path: image.tar
+          path: ${{ matrix.arch }}.tar
 
   # Each destination has a job of its own, so that a failed one can be repeated alone.
   publish-crates:
@@ -167,16 +173,17 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           pattern: image-*
+          merge-multiple: true
       - env:
           TOKEN: ${{ github.token }}
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           images=()
-          for directory in image-*; do
-            arch=${directory#image-}
+          for file in *.tar; do
+            arch=${file%.tar}
             images+=("$image-$arch")
-            docker load -i "image-$arch/image.tar"
+            docker load -i "$file"
             docker tag "stratalogd:$arch" "$image-$arch"
             docker push "$image-$arch"
           done
