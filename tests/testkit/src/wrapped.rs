@@ -2,6 +2,7 @@
 #![allow(missing_debug_implementations)]
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -28,8 +29,8 @@ pub trait Hooks: Send + Sync {
     fn perform(&self, _operation: &str, call: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
         call()
     }
-    /// Runs after a successful write.
-    fn wrote(&self, _bytes: usize) {}
+    /// Runs after a successful write to a range of positions in `file`.
+    fn wrote(&self, _file: &str, _range: Range<u64>) {}
     fn read(&self, _bytes: usize) -> io::Result<()> {
         Ok(())
     }
@@ -219,7 +220,7 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
         if !attempted && self.hooks.tears_writes() {
             self.file.write_at(&bytes[..bytes.len() / 2], position)?;
         }
-        result.inspect(|()| self.hooks.wrote(bytes.len()))
+        result.inspect(|()| self.hooks.wrote(&self.name, position..position + bytes.len() as u64))
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.perform("set_len", &|| self.file.set_len(len))

@@ -1,6 +1,7 @@
 //! The costs of maintenance follow what has changed, however many streams a log has.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,8 +34,8 @@ impl Hooks for Traffic {
         self.reads.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
-    fn wrote(&self, bytes: usize) {
-        self.written_bytes.fetch_add(bytes as u64, Ordering::SeqCst);
+    fn wrote(&self, _file: &str, range: Range<u64>) {
+        self.written_bytes.fetch_add(range.end - range.start, Ordering::SeqCst);
     }
     fn reports_space(&self) -> bool {
         true

@@ -1,14 +1,17 @@
 //! Tests for reusing freed segment files. Records that are still referenced must not change, and stale frames
 //! must never be read as records.
 
+use std::collections::HashSet;
 use std::fs;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use stratalog::storage::{DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, Record, SeqId};
 use testkit::environment::Feature;
+use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{
     assert_clean, assert_clean_with, batch, is_recycled, open, payload, read_all, read_stream, segment_names,
     sized, small_options, stream,
@@ -389,4 +392,42 @@ fn run_until_crash(log: &Log, acked: &AtomicU64, purged: &AtomicU64) -> stratalo
         }
     }
     Ok(())
+}
+
+/// A page cache that never evicts a block. Like the kernel's, it fetches an uncached block to overwrite a part of it.
+#[derive(Default)]
+struct PageCache {
+    blocks: Mutex<HashSet<(String, u64)>>,
+    fetches: AtomicU64,
+}
+
+impl Hooks for PageCache {
+    fn wrote(&self, file: &str, range: Range<u64>) {
+        const BLOCK_BYTES: u64 = 4_096;
+        for block in range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) {
+            let is_whole = range.start <= block * BLOCK_BYTES && (block + 1) * BLOCK_BYTES <= range.end;
+            if self.blocks.lock().insert((file.to_owned(), block)) && !is_whole {
+                self.fetches.fetch_add(1, Ordering::SeqCst);
+            }
+        }
+    }
+}
+
+#[test]
+fn appends_do_not_fetch_the_blocks_of_a_recycled_file() {
+    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), PageCache::default());
+    let log = open(&options().segment_bytes(256 << 10), &storage);
+    let queue = log.stream("queue");
+    let append = |bytes| queue.append([vec![7; bytes]]).unwrap().first_seq_id;
+    for _ in 0..3 {
+        queue.purge(append(250_000)).unwrap();
+    }
+    append(20_000);
+    assert!(is_recycled(&storage, &segment_names(&storage).pop().unwrap()));
+
+    storage.blocks.lock().clear();
+    storage.fetches.store(0, Ordering::SeqCst);
+    (0..130).for_each(|_| _ = append(1_500));
+    // The first append continues a block that holds records, so it has to fetch that.
+    assert_eq!(storage.fetches.load(Ordering::SeqCst), 1);
 }
