@@ -12,8 +12,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use stratalog::ingest::{BatchStream, Collection, Ingest, OperationRecord};
-use stratalog::{Start, StreamId};
+use stratalog::ingest::{Collection, Ingest, LogRecord, OperationRecord};
+use stratalog::{BatchStream, Start, StreamId};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -52,7 +52,7 @@ async fn produce(collection: &Collection) -> Result<()> {
     Ok(())
 }
 
-async fn consume(mut batches: BatchStream) -> Result<()> {
+async fn consume(mut batches: BatchStream<LogRecord>) -> Result<()> {
     let mut progress = tokio::time::interval(Duration::from_secs(1));
     let mut records = 0;
     let mut bytes = 0;

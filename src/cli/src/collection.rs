@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use stratalog::ingest::{self, CollectionInfo, CollectionStatus, Ingest};
+use stratalog::ingest::{CollectionInfo, CollectionStatus, Ingest};
 use stratalog::internal::{CHROMA_OWNER, CHROMA_RETENTION_CURSOR};
 use stratalog::{Error, LogOffset, StreamId, StreamName};
 
@@ -84,7 +84,7 @@ pub(crate) fn check_spelling(log: &Ingest, name: &StreamName) -> Result<(), CliE
 }
 
 /// Refuses to advance or drop a cursor that protects records which Chroma may still need.
-pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -> ingest::Result<()> {
+pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -> stratalog::Result<()> {
     let message = match cursor {
         "compaction" if log.collection(name).attribute(CHROMA_OWNER)?.is_some() => {
             "the cursor protects records that Chroma has not compacted; it advances when Chroma compacts them, or \
@@ -100,7 +100,7 @@ pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -
         }
         _ => return Ok(()),
     };
-    Err(Error::Invalid(message.to_owned()).into())
+    Err(Error::Invalid(message.to_owned()))
 }
 
 /// Returns the status of a collection, or fails if it does not exist.

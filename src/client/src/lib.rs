@@ -5,8 +5,8 @@
 //! reconnect.
 //!
 //! Requests are retried until their [deadline](ClientOptions::deadline), if they have one. They then fail with
-//! [`Unreachable`](stratalog::ingest::Error::Unreachable) if nothing was written, and otherwise with
-//! [`OutcomeUnknown`](stratalog::ingest::Error::OutcomeUnknown).
+//! [`Unreachable`](stratalog::Error::Unreachable) if nothing was written, and otherwise with
+//! [`OutcomeUnknown`](stratalog::Error::OutcomeUnknown).
 //!
 //! If the log is restored or replaced, a consumer whose position was lost fails with
 //! [`Diverged`](stratalog::Error::Diverged). So do the writes of a client whose records were lost, until it is
@@ -18,7 +18,7 @@
 //! use stratalog::Start;
 //! use stratalog::ingest::OperationRecord;
 //!
-//! # fn main() -> Result<(), stratalog::ingest::Error> {
+//! # fn main() -> Result<(), stratalog::Error> {
 //! let ingest = stratalog_client::connect("http://127.0.0.1:50051")?;
 //! let (tx, rx) = std::sync::mpsc::channel();
 //! let _subscription = ingest.subscribe("debian", Start::Oldest, move |records| {
@@ -42,7 +42,8 @@ mod submit_stream;
 mod watch;
 
 pub use options::ClientOptions;
-use stratalog::ingest::{Ingest, Result};
+use stratalog::Result;
+use stratalog::ingest::Ingest;
 
 /// Connects to a service, such as `http://127.0.0.1:50051`, with the default options.
 ///

@@ -1,8 +1,8 @@
 //! Converts the reads and saves of many collections to and from their messages.
 
-use stratalog::ingest::{CollectionInfo, Error, Result};
+use stratalog::ingest::CollectionInfo;
 use stratalog::internal::{Advance, Page, PageRequest, Save, SaveReport, Saved};
-use stratalog::{ErrorKind, LogOffset, Record, SeqId, StreamId};
+use stratalog::{Error, ErrorKind, LogOffset, Record, Result, SeqId, StreamId};
 use stratalog_proto::status::from_status;
 use stratalog_proto::v1::{self, saved::Outcome};
 
@@ -60,8 +60,8 @@ pub(crate) fn decode_saved(saved: v1::Saved) -> Result<Saved> {
     let done = |purged| Saved::Done(SaveReport { purged, is_repeated: saved.is_repeated });
     Ok(match saved.outcome.ok_or_else(|| malformed("result of a save"))? {
         Outcome::PurgedLogOffset(offset) => done(Ok(LogOffset(offset))),
-        Outcome::PurgeFailure(failure) => done(Err(decode_failure(failure).into())),
-        Outcome::Refusal(failure) => Saved::Refused(decode_failure(failure).into()),
+        Outcome::PurgeFailure(failure) => done(Err(decode_failure(failure))),
+        Outcome::Refusal(failure) => Saved::Refused(decode_failure(failure)),
         Outcome::Locked(_) => Saved::Locked,
     })
 }

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use parking_lot::Mutex;
-use stratalog::ingest::{Error, Result};
 use stratalog::internal::{Cancellation, StatusCache};
-use stratalog::{ErrorKind, SeqId, StreamId};
+use stratalog::{Error, ErrorKind, Result, SeqId, StreamId};
 use stratalog_proto::idempotency::RequestId;
 use stratalog_proto::v1::GetStatusResponse;
 use stratalog_proto::v1::ingest_client::IngestClient;
 use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, LAST_APPEND_HEADER, epoch, status};
-use stratalog_runtime::{Runtime, Writer};
+use stratalog_runtime::{Runtime, Writer, describe_failed_retry};
 use tokio::time::{self, Instant};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
@@ -198,7 +197,7 @@ impl RpcClient {
                             true,
                         ));
                     }
-                    Err(error) => return Err(error.into()),
+                    Err(error) => return Err(error),
                 }
             }
             if let Some(id) = id {
@@ -237,7 +236,8 @@ impl RpcClient {
                 Some(error)
                     if may_have_arrived && effect != Effect::ReadOnly && error.kind() == ErrorKind::Retry =>
                 {
-                    return Err(self.no_response(effect, &status, true));
+                    let reason = describe_failed_retry(error);
+                    return Err(Error::OutcomeUnknown { address: self.address.clone(), reason });
                 }
                 Some(error) => return Err(error),
                 None if self.accept_instance(&status) => delays = backoff(),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{CollectionStatus, Error, Result};
+use stratalog::ingest::CollectionStatus;
 use stratalog::internal::StatusCache;
-use stratalog::{ErrorKind, SeqId, StreamId};
+use stratalog::{Error, ErrorKind, Result, SeqId, StreamId};
 use stratalog_proto::v1::{WatchRequest, WatchResponse};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};

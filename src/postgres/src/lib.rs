@@ -9,7 +9,7 @@
 //! ```no_run
 //! use stratalog::ingest::OperationRecord;
 //!
-//! # fn main() -> Result<(), stratalog::ingest::Error> {
+//! # fn main() -> Result<(), stratalog::Error> {
 //! let ingest = stratalog_postgres::connect("postgres://log@north,south,west/log")?;
 //! ingest.submit_embedding("debian", &OperationRecord::add("libc6").embedding([0.5, -0.25]))?;
 //! # Ok(())
@@ -45,7 +45,8 @@ mod version;
 mod watch;
 
 pub use options::PostgresOptions;
-use stratalog::ingest::{Ingest, Result};
+use stratalog::Result;
+use stratalog::ingest::Ingest;
 
 /// Connects to a log with the default options.
 ///
@@ -74,7 +75,7 @@ impl PostgresOptions {
     /// unverified TLS 1.3, and P-521 keys are not supported. Without the `tls` feature, TCP needs `sslmode=disable`.
     ///
     /// # Errors
-    /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the
+    /// Returns [`Unreachable`](stratalog::Error::Unreachable) if no primary responds before the
     /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address or a server that could lose
     /// acknowledged writes. Returns [`OutOfRange`](stratalog::Error::OutOfRange) if an option is out of range.
     pub fn connect(&self, address: &str) -> Result<Ingest> {

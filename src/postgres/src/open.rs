@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Result};
+use stratalog::{Error, Result};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
@@ -77,8 +77,7 @@ async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uu
             file: format!("schema {schema} of {address}"),
             found: version as u32,
             supported: VERSION as u32,
-        }
-        .into());
+        });
     }
     get(query(LOG_ID).await?.row()?, "log_id").map(Some)
 }

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use stratalog::Retention;
-use stratalog::ingest::Result;
+use stratalog::{Result, Retention};
 use stratalog_runtime::NO_DEADLINE;
 
 const MAX_CONNECTIONS: usize = 10_000;
@@ -58,9 +57,9 @@ impl PostgresOptions {
     /// The default of 30 seconds covers a typical failover, which takes about 20 seconds.
     ///
     /// With `None`, every call waits out an outage, including `connect` and `close`. Batches are then stored once
-    /// each, and in their order within a collection. Only a write that was sent more than a day ago and never
-    /// answered fails with [`OutcomeUnknown`](stratalog::ingest::Error::OutcomeUnknown), because the log may
-    /// forget it.
+    /// each, and in their order within a collection. A write that was sent but never answered fails with
+    /// [`OutcomeUnknown`](stratalog::Error::OutcomeUnknown) as soon as the database refuses its retry, as on a full
+    /// disk. It also does so after a day, because the log may then forget it.
     #[must_use]
     pub fn deadline(mut self, deadline: impl Into<Option<Duration>>) -> Self {
         self.deadline = deadline.into().unwrap_or(NO_DEADLINE).min(NO_DEADLINE);
@@ -103,7 +102,7 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets whether to create a missing log, instead of failing with [`NoLog`](stratalog::ingest::Error::NoLog).
+    /// Sets whether to create a missing log, instead of failing with [`NoLog`](stratalog::Error::NoLog).
     /// Defaults to `true`.
     #[must_use]
     pub fn create(mut self, create: bool) -> Self {
@@ -145,9 +144,7 @@ impl PostgresOptions {
             ("max_batch_records", self.max_batch_records, 1, MAX_BATCH_RECORDS),
         ] {
             if !(min..=max).contains(&value) {
-                return Err(
-                    stratalog::Error::out_of_range(name, format_args!("{min} to {max}"), value).into()
-                );
+                return Err(stratalog::Error::out_of_range(name, format_args!("{min} to {max}"), value));
             }
         }
         Ok(())

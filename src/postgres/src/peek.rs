@@ -5,9 +5,8 @@
 use std::iter;
 use std::sync::Arc;
 
-use stratalog::ingest::Result;
 use stratalog::internal::{Attributes, MAX_LIST_LEN, Peek};
-use stratalog::{LogOffset, StreamId};
+use stratalog::{LogOffset, Result, StreamId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time;
 use tokio_postgres::Row;

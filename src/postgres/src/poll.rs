@@ -5,8 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use stratalog::StreamId;
-use stratalog::ingest::Result;
+use stratalog::{Result, StreamId};
 use uuid::Uuid;
 
 use crate::query::{Query, get, get_id, params, to_bigint, uuid};

@@ -117,7 +117,7 @@ impl Pool {
     pub(crate) async fn acquire(self: &Arc<Self>) -> Result<PooledSession, Failure> {
         self.maintenance.call_once(|| drop(tokio::spawn(Arc::clone(self).maintain())));
         let permit = Arc::clone(&self.semaphore).acquire_owned().await;
-        let permit = permit.map_err(|_| Failure::Fatal(stratalog::Error::Closed.into()))?;
+        let permit = permit.map_err(|_| Failure::Fatal(stratalog::Error::Closed))?;
         let (idle, primary) = {
             let mut state = self.state.lock();
             (

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::Result;
 use stratalog::internal::Cancellation;
-use stratalog::{SeqId, StreamId};
+use stratalog::{Result, SeqId, StreamId};
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;

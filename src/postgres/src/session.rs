@@ -12,8 +12,7 @@ use std::time::SystemTime;
 
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
-use stratalog::ErrorKind;
-use stratalog::ingest::Error;
+use stratalog::{Error, ErrorKind};
 use stratalog_runtime::Writer;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;

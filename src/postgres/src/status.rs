@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use stratalog::SeqId;
-use stratalog::ingest::{IngestStatus, Result};
+use stratalog::ingest::IngestStatus;
+use stratalog::{Result, SeqId};
 use tokio::time::Instant;
 
 use crate::cursors::decode_cursor;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{CollectionInfo, CollectionStatus, Result};
+use stratalog::ingest::{CollectionInfo, CollectionStatus};
 use stratalog::internal::{Cancellation, StatusCache, report_background_error};
-use stratalog::{LogOffset, PurgePoint, SeqId, StreamId};
+use stratalog::{LogOffset, PurgePoint, Result, SeqId, StreamId};
 use stratalog_runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! The version of the schema.
 
-use stratalog::ingest::Error;
+use stratalog::Error;
 
 use crate::failure::Failure;
 

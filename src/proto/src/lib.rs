@@ -8,10 +8,10 @@ pub mod record;
 pub mod response;
 pub mod status;
 
-use stratalog::ingest::{CollectionStatus, Error};
+use stratalog::ingest::CollectionStatus;
 use stratalog::internal::CursorState;
 use stratalog::stats::CompactReport;
-use stratalog::{Cursor, ErrorKind, LogOffset, PurgePoint, SeqId, StreamId};
+use stratalog::{Cursor, Error, ErrorKind, LogOffset, PurgePoint, SeqId, StreamId};
 
 /// Bindings for `chroma.LogService`, and for the part of `chroma.SysDB` that the log service calls.
 pub mod chroma {

@@ -7,7 +7,8 @@ use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
-use stratalog::ingest::{EmbeddingRef, EncodeError, Error, Metadata, OperationRef};
+use stratalog::Error;
+use stratalog::ingest::{EmbeddingRef, EncodeError, Metadata, OperationRef};
 
 use crate::errors::{exception, new_exception, unexpected_value};
 use crate::{metadata, record};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pyo3::prelude::*;
-use stratalog::ingest::{self, CollectionCursor};
+use stratalog::ingest::CollectionCursor;
 use stratalog::{SeqId, StreamName};
 
 use crate::handle::Handle;
@@ -25,7 +25,7 @@ impl Cursor {
     fn run<T: Send + 'static>(
         &self,
         py: Python<'_>,
-        call: impl FnOnce(&CollectionCursor) -> ingest::Result<T> + Send + 'static,
+        call: impl FnOnce(&CollectionCursor) -> stratalog::Result<T> + Send + 'static,
     ) -> PyResult<T> {
         let (cursor, handle) = self.0.get()?.clone();
         handle.run(py, move |_| call(&cursor))

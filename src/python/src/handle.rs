@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pyo3::prelude::*;
-use stratalog::ingest::{self, Ingest, PendingAppend, Subscriptions};
+use stratalog::ingest::{Ingest, PendingAppend, Subscriptions};
 use stratalog::internal::{AppendOptions, Cancellation};
 use stratalog::{Appended, StreamId};
 
@@ -42,14 +42,14 @@ impl Handle {
     }
 
     /// Returns the result of a call to `subscribe_all`, unless it has ended.
-    pub(crate) fn find_subscriptions(&self, id: &str) -> ingest::Result<Arc<Subscriptions>> {
+    pub(crate) fn find_subscriptions(&self, id: &str) -> stratalog::Result<Arc<Subscriptions>> {
         let ended =
             || stratalog::Error::Invalid("the subscriptions have ended; call subscribe_all again".into());
-        Ok(self.subscriptions().get(id).cloned().ok_or_else(ended)?)
+        self.subscriptions().get(id).cloned().ok_or_else(ended)
     }
 
     /// Ends a subscription of either kind. The caller must not hold the GIL.
-    pub(crate) fn unsubscribe(&self, id: &str) -> ingest::Result<()> {
+    pub(crate) fn unsubscribe(&self, id: &str) -> stratalog::Result<()> {
         let Ok(subscriptions) = self.find_subscriptions(id) else {
             return self.ingest.unsubscribe(&id.into());
         };
@@ -83,7 +83,7 @@ impl Handle {
     pub(crate) fn run<T: Send + 'static>(
         self: &Arc<Self>,
         py: Python<'_>,
-        operation: impl FnOnce(&Handle) -> ingest::Result<T> + Send + 'static,
+        operation: impl FnOnce(&Handle) -> stratalog::Result<T> + Send + 'static,
     ) -> PyResult<T> {
         let result = if self.ingest.log().is_some() {
             py.detach(|| self.refresh().and_then(|()| operation(self)))
@@ -99,7 +99,7 @@ impl Handle {
         self: &Arc<Self>,
         py: Python<'_>,
         stream: StreamId,
-        operation: impl FnOnce(&Handle) -> ingest::Result<T> + Send + 'static,
+        operation: impl FnOnce(&Handle) -> stratalog::Result<T> + Send + 'static,
     ) -> PyResult<T> {
         let Some(interrupt) = self.inline(stream) else { return self.run(py, operation) };
         let result = py.detach(|| self.refresh().and_then(|()| operation(self)));
@@ -108,7 +108,7 @@ impl Handle {
     }
 
     /// Updates a read-only log with the writer's latest commits.
-    pub(crate) fn refresh(&self) -> ingest::Result<()> {
+    pub(crate) fn refresh(&self) -> stratalog::Result<()> {
         match self.ingest.log() {
             Some(log) if !self.ingest.admin().is_nonblocking() => Ok(log.refresh().map(drop)?),
             _ => Ok(()),

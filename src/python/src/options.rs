@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
-use stratalog::ingest::{self};
+use stratalog::ingest;
 use stratalog::internal::AppendOptions;
 use stratalog::{
     CompactOptions, Condition, ConsumeError, Delivery, Durability, LogOffset, Options, PermanentError,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 use stratalog::StreamId;
-use stratalog::ingest::{self, Ingest};
+use stratalog::ingest::Ingest;
 use stratalog::internal::CommitObserver;
 use tokio::sync::Notify;
 
@@ -23,7 +23,7 @@ struct Inbox {
 }
 
 impl CommitNotifier {
-    pub(crate) fn register(ingest: &Ingest) -> ingest::Result<Arc<Self>> {
+    pub(crate) fn register(ingest: &Ingest) -> stratalog::Result<Arc<Self>> {
         let notifier = Arc::new(CommitNotifier::default());
         let observer: Arc<dyn CommitObserver> = notifier.clone();
         ingest.admin().observe(Arc::downgrade(&observer))?;

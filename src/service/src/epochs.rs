@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::ingest::Result;
+use stratalog::Result;
 use stratalog::internal::Epoch;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
@@ -41,7 +41,7 @@ impl Epochs {
             *exclusive = epoch.number.max(*exclusive);
             highest = exclusive.downgrade();
         }
-        if *highest > epoch.number { Err(stratalog::Error::Cancelled.into()) } else { Ok(highest) }
+        if *highest > epoch.number { Err(stratalog::Error::Cancelled) } else { Ok(highest) }
     }
 }
 

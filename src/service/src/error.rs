@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 
-use stratalog::ingest;
 use tonic::Status;
 
 pub(crate) type RpcResult<T> = Result<T, RpcError>;
@@ -16,7 +15,7 @@ pub(crate) enum RpcError {
     #[error(transparent)]
     Status(#[from] Status),
     #[error(transparent)]
-    Backend(#[from] ingest::Error),
+    Backend(#[from] stratalog::Error),
 }
 
 pub(crate) fn invalid_argument(message: impl Into<String>) -> RpcError {

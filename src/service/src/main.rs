@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
-use stratalog::ingest::{self, Ingest, IngestOptions};
+use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::internal::INCOMPLETE;
 use stratalog::{Durability, Options, ReadMode, SeqId};
 use stratalog_service::config::{self, ConfigError};
@@ -215,7 +215,7 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
                 .retention_up_to_cursors(config.retention.up_to_cursors.into())
                 .retention_past_cursors(config.retention.past_cursors.into());
             let ingest = match options.clone().create(false).connect(url) {
-                Err(ingest::Error::NoLog { .. }) => {
+                Err(stratalog::Error::NoLog { .. }) => {
                     create(config, "no log found in the database", || options.connect(url))?
                 }
                 result => result?,
@@ -269,7 +269,7 @@ fn holds_no_log(directory: &Path) -> bool {
 }
 
 /// Gives a new directory its first segment, so that it can be told from one that has been emptied.
-fn mark_created(ingest: &Ingest) -> ingest::Result<()> {
+fn mark_created(ingest: &Ingest) -> stratalog::Result<()> {
     if ingest.log().is_some_and(|log| log.committed() == SeqId(0)) {
         ingest.collection(INCOMPLETE.0).set_attribute("stratalog.local.created", "")?;
     }
@@ -277,7 +277,11 @@ fn mark_created(ingest: &Ingest) -> ingest::Result<()> {
 }
 
 /// Calls `open` to create a missing log, if the configuration allows it.
-fn create(config: &Config, problem: &str, open: impl FnOnce() -> ingest::Result<Ingest>) -> Result<Ingest> {
+fn create(
+    config: &Config,
+    problem: &str,
+    open: impl FnOnce() -> stratalog::Result<Ingest>,
+) -> Result<Ingest> {
     if !config.create_log {
         let message = format!(
             "{problem}, and create_log is false. Check that the right volume or database is attached. To \

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use stratalog::ingest::{self, Ingest};
+use stratalog::ingest::Ingest;
 use stratalog::internal::Cancellation;
 use stratalog::{ErrorKind, SeqId};
 use tokio::sync::{Notify, OwnedRwLockReadGuard, oneshot};
@@ -45,7 +45,7 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(ingest: Ingest, config: Config) -> ingest::Result<Self> {
+    pub(crate) fn new(ingest: Ingest, config: Config) -> stratalog::Result<Self> {
         let shutdown = CancellationToken::new();
         Ok(State {
             budget: Budget::new(&config.limits, shutdown.clone()),
@@ -63,14 +63,14 @@ impl State {
         })
     }
 
-    pub(crate) fn note_if_database_full(&self, error: &ingest::Error) {
-        if matches!(error, ingest::Error::DatabaseFull { .. }) {
+    pub(crate) fn note_if_database_full(&self, error: &stratalog::Error) {
+        if matches!(error, stratalog::Error::DatabaseFull { .. }) {
             self.is_database_full.store(true, Ordering::Relaxed);
         }
     }
 
     /// Starts a shutdown if `error` means that the log must be reopened, and notes a full database.
-    pub(crate) fn shut_down_if_fatal(&self, error: &ingest::Error) {
+    pub(crate) fn shut_down_if_fatal(&self, error: &stratalog::Error) {
         self.note_if_database_full(error);
         // Whether to serve a database's new log, or to restore the old one, is the operator's decision.
         if error.kind() == ErrorKind::Reopen && self.ingest.log().is_some() {
@@ -83,7 +83,7 @@ impl State {
     pub(crate) async fn admit(
         &self,
         token: &Cancellation,
-    ) -> ingest::Result<Option<OwnedRwLockReadGuard<u64>>> {
+    ) -> stratalog::Result<Option<OwnedRwLockReadGuard<u64>>> {
         let Some(epoch) = token.epoch().filter(|_| self.ingest.log().is_some()) else { return Ok(None) };
         self.epochs.admit(epoch).await.map(Some)
     }

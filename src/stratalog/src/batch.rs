@@ -223,7 +223,7 @@ pub enum Condition {
     /// The batch must start at this log offset. Otherwise the append fails with [`Error::Conflict`].
     NextOffset(LogOffset),
     /// None of `ids` may have been written after `since`. Otherwise the append fails with
-    /// [`IdConflict`](crate::ingest::Error::IdConflict). Only the records of a collection have IDs, so a stream
+    /// [`IdConflict`](crate::Error::IdConflict). Only the records of a collection have IDs, so a stream
     /// rejects this condition.
     ///
     /// If the check cannot catch up with the end of the collection within the backend's timeout (30 seconds

@@ -2,9 +2,9 @@
 
 use std::thread;
 
-use stratalog::ingest::{Collection, Ingest, IngestOptions, OperationRecord, Result};
+use stratalog::ingest::{Collection, Ingest, IngestOptions, OperationRecord};
 use stratalog::storage::MemoryStorage;
-use stratalog::{Durability, Log, SeqId};
+use stratalog::{Durability, Log, Result, SeqId};
 
 use crate::wrapped::Gate;
 use crate::{quiet_options, stream, wait_until};

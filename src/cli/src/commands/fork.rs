@@ -48,7 +48,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let log = args.log.target().open_writable()?;
     collection::check_exists(&log, name)?;
     let stream = to.id();
-    let last = match log.collection(name).fork(stream, LogOffset(args.offset)).map_err(Error::from) {
+    let last = match log.collection(name).fork(stream, LogOffset(args.offset)) {
         Err(Error::StreamExists { .. }) => {
             let message = format!("collection {to} already exists, or was deleted");
             return Err(CliError::failed(message).help("a fork needs a name that has never had a record"));

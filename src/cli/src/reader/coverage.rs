@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use stratalog::ingest::{Ingest, Result};
-use stratalog::{LogOffset, Record, StreamId, StreamName};
+use stratalog::ingest::Ingest;
+use stratalog::{LogOffset, Record, Result, StreamId, StreamName};
 
 /// The records that a complete copy has yet to receive.
 pub(crate) struct Coverage {

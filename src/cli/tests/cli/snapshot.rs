@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{self, Ingest};
+use stratalog::ingest::Ingest;
 use stratalog::{Batch, Error, Log, Options, Record, SeqId, StreamId, check};
 use testkit::conformance::{self, Backend};
 use testkit::environment::directory_on_other_file_system;
@@ -167,7 +167,7 @@ impl Backend for ThroughCli {
         true
     }
 
-    fn read_after(&self, id: StreamId, seq_id: SeqId) -> ingest::Result<Vec<SeqId>> {
+    fn read_after(&self, id: StreamId, seq_id: SeqId) -> stratalog::Result<Vec<SeqId>> {
         // Another process sees the last commit once it has a witness.
         let dir = self.1.arg("log");
         let committed = self.0.log().unwrap().committed();
@@ -183,7 +183,7 @@ impl Backend for ThroughCli {
             .1
             .split_once(',')
             .unwrap();
-        Err(Error::Diverged { seq_id, previous: previous.parse().unwrap() }.into())
+        Err(Error::Diverged { seq_id, previous: previous.parse().unwrap() })
     }
 }
 

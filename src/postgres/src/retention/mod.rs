@@ -10,9 +10,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use stratalog::ingest::Result;
 use stratalog::internal::report_background_error;
-use stratalog::{Retention, StreamId};
+use stratalog::{Result, Retention, StreamId};
 use tokio::time::{self, Instant};
 use tokio_postgres::Row;
 use uuid::Uuid;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Result};
+use stratalog::{Error, Result};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 

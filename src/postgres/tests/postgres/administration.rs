@@ -3,8 +3,8 @@
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest};
-use stratalog::{CompactOptions, ErrorKind, LogOffset, Retention};
+use stratalog::ingest::Ingest;
+use stratalog::{CompactOptions, Error, ErrorKind, LogOffset, Retention};
 use testkit::wait_until;
 
 use crate::support::{

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{Error, Ingest, PendingAppend, Result};
-use stratalog::{Appended, LogOffset, SeqId};
+use stratalog::ingest::{Ingest, PendingAppend};
+use stratalog::{Appended, Error, LogOffset, Result, SeqId};
 
 use crate::servers::PgBouncer;
 use crate::support::{

@@ -5,8 +5,8 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Error, LogRecord};
-use stratalog::{ErrorKind, LogOffset, Start, SubscribeOptions};
+use stratalog::ingest::LogRecord;
+use stratalog::{Error, ErrorKind, LogOffset, Start, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use testkit::{TIMEOUT, wait_until};
 

@@ -7,9 +7,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Ingest, LogRecord, Result};
+use stratalog::ingest::{Ingest, LogRecord};
 use stratalog::internal::{Advance, Save, SaveReport, Saved};
-use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
+use stratalog::{LogOffset, ProducerId, Result, SeqId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use stratalog_service::{Config, Server};
 use tempfile::TempDir;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Error, Ingest, LogRecord, OperationRecord};
-use stratalog::{LogOffset, SeqId, StreamId, SubscribeOptions};
+use stratalog::ingest::{Ingest, LogRecord, OperationRecord};
+use stratalog::{Error, LogOffset, SeqId, StreamId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use testkit::wait_until;
 
@@ -92,7 +92,7 @@ pub(crate) fn sql(address: &str, statement: &str) -> String {
 }
 
 /// Repeats a call for as long as a busy machine makes it miss its short deadline. Any other failure panics.
-pub(crate) fn retry_timeouts<T>(deadline: Duration, call: impl Fn() -> stratalog::ingest::Result<T>) -> T {
+pub(crate) fn retry_timeouts<T>(deadline: Duration, call: impl Fn() -> stratalog::Result<T>) -> T {
     let first_start = Instant::now();
     loop {
         let start = Instant::now();

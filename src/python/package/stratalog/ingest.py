@@ -42,8 +42,9 @@ class ClientOptions(CommonOptions, total=False):
     """The time limit for a call in seconds, including retries. Defaults to 30.
 
     With ``None``, calls wait out an outage, and each collection's batches are stored once and in order. A
-    batch that is unanswered for a day raises ``OutcomeUnknownError``. A batch that has overtaken one which
-    the service refused just before the outage raises ``ConflictError``, although it is in the log."""
+    batch that was sent but never answered raises ``OutcomeUnknownError`` as soon as the log refuses its
+    resend, as on a full disk, and otherwise after a day. A batch that has overtaken one which the service
+    refused just before the outage raises ``ConflictError``, although it is in the log."""
     token: str
     """The service's bearer token."""
     root_certificate: bytes

@@ -8,9 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, Result};
+use stratalog::ingest::Ingest;
 use stratalog::internal::{CHROMA_RETENTION_CURSOR, Cancellation, report_background_error};
-use stratalog::{Backlog, Cursor, LogOffset, StreamId};
+use stratalog::{Backlog, Cursor, LogOffset, Result, StreamId};
 use tokio::time;
 use tracing::info;
 

@@ -5,8 +5,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, Result};
-use stratalog::{LogOffset, StreamId};
+use stratalog::ingest::Ingest;
+use stratalog::{LogOffset, Result, StreamId};
 
 use super::markers::{Markers, Timer};
 

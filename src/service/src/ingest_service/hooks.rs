@@ -1,7 +1,7 @@
 //! Lets another API that shares the log apply its rules to the calls of this one.
 
-use stratalog::StreamId;
-use stratalog::ingest::{PendingAppend, Result};
+use stratalog::ingest::PendingAppend;
+use stratalog::{Result, StreamId};
 use tonic::async_trait;
 
 use crate::error::RpcResult;

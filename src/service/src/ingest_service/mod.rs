@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::internal::CursorUpdate;
-use stratalog::{CompactOptions, ErrorKind, LogOffset, ProducerId, Retention, SeqId, StreamId, ingest};
+use stratalog::{CompactOptions, ErrorKind, LogOffset, ProducerId, Retention, SeqId, StreamId};
 use stratalog_proto::{LAST_APPEND_HEADER, MAX_LISTED_COLLECTIONS};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -390,7 +390,7 @@ impl ingest_server::Ingest for IngestService {
             if next > MAX_START_OFFSET {
                 let error =
                     stratalog::Error::out_of_range("log_offset", format!("at most {MAX_START_OFFSET}"), next);
-                return Err(RpcError::Backend(error.into()));
+                return Err(RpcError::Backend(error));
             }
             state.ingest.collection(id).continue_at(LogOffset(next))?;
             Ok(ContinueResponse {})
@@ -432,7 +432,7 @@ pub(crate) async fn check_last_append(
         return Err(Status::invalid_argument(format!("{LAST_APPEND_HEADER} must be COLLECTION:SEQ_ID")));
     };
     let check = move |state: &State| match state.ingest.log() {
-        Some(log) => log.check_position(seq_id).map_err(|error| RpcError::Backend(error.into())),
+        Some(log) => log.check_position(seq_id).map_err(RpcError::Backend),
         None => Ok(state.ingest.collection(id).log_offset_at(seq_id).map(drop)?),
     };
     state.lookup(check).await.map_err(|error| to_status(state, error))
@@ -464,7 +464,7 @@ fn require_generation(generation: Option<u64>) -> RpcResult<u64> {
 }
 
 /// Converts the error of one entry in a list. One that concerns the whole log fails the call, which the client retries.
-fn to_failure(error: ingest::Error) -> RpcResult<Failure> {
+fn to_failure(error: stratalog::Error) -> RpcResult<Failure> {
     if matches!(error.kind(), ErrorKind::Reopen | ErrorKind::Stop) {
         return Err(error.into());
     }

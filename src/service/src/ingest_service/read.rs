@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use prost::Message as _;
-use stratalog::ingest;
 use stratalog::internal::{MAX_LIST_LEN, PageLimits, PageRequest, ReadFrom};
 use stratalog::{LogOffset, SeqId};
 use stratalog_proto::response::ResponseRecord;
@@ -190,12 +189,12 @@ fn size_with_statuses(records: &[ResponseRecord], statuses: usize) -> PageSize {
 }
 
 /// Fails if no reservation can hold `records`, which must not fail the pages of other collections.
-fn check_sendable(state: &State, records: &[ResponseRecord]) -> ingest::Result<()> {
+fn check_sendable(state: &State, records: &[ResponseRecord]) -> stratalog::Result<()> {
     if size_with_statuses(records, 1).cost(&state.budget) <= state.budget.max_reservation(Queue::Reads) {
         return Ok(());
     }
     let message = "the next record is too large for the service to send; raise limits.max_memory_bytes";
-    Err(stratalog::Error::Invalid(message.to_owned()).into())
+    Err(stratalog::Error::Invalid(message.to_owned()))
 }
 
 /// Streams pages at the client's pace, and waits for new commits once the client has caught up.

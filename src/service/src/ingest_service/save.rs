@@ -50,9 +50,9 @@ fn encode_saved(saved: Saved, is_purge_denied: bool) -> RpcResult<v1::Saved> {
         ),
         Saved::Done(report) => match report.purged {
             Ok(purged) => Outcome::PurgedLogOffset(purged.0),
-            Err(error) => Outcome::PurgeFailure(to_failure(error.into())?),
+            Err(error) => Outcome::PurgeFailure(to_failure(error)?),
         },
-        Saved::Refused(error) => Outcome::Refusal(to_failure(error.into())?),
+        Saved::Refused(error) => Outcome::Refusal(to_failure(error)?),
         Saved::Locked => Outcome::Locked(true),
     };
     Ok(v1::Saved { outcome: Some(outcome), is_repeated })

@@ -76,5 +76,5 @@ impl SnapshotReader {
 }
 
 fn io_error(error: io::Error) -> RpcError {
-    RpcError::Backend(stratalog::Error::io("copy", "snapshot", error).into())
+    RpcError::Backend(stratalog::Error::io("copy", "snapshot", error))
 }

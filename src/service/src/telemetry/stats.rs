@@ -10,7 +10,6 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
-use stratalog::ingest::Error;
 use stratalog::internal::report_background_error;
 use stratalog::{Backlog, Cursor, LogOffset, StreamId};
 
@@ -185,9 +184,9 @@ impl Stats {
             ..totals
         };
         if let Some(log) = state.ingest.log() {
-            let usage = log.admin().disk_usage().map_err(Error::from)?;
+            let usage = log.admin().disk_usage()?;
             let recorder = new_recorder();
-            with_local_recorder(&recorder, || log.admin().record_metrics()).map_err(Error::from)?;
+            with_local_recorder(&recorder, || log.admin().record_metrics())?;
             stats.log_gauges = recorder.handle().render();
             stats.log_bytes = Some(usage.log_bytes);
             stats.volume_available_bytes = usage.volume.map(|volume| volume.available_bytes);

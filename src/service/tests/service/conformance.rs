@@ -4,7 +4,8 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, IngestOptions, Result};
+use stratalog::Result;
+use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::storage::MemoryStorage;
 use testkit::TIMEOUT;
 use testkit::conformance::Backend;

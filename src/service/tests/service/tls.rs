@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-use stratalog::ingest::{Error, OperationRecord};
-use stratalog::{ErrorKind, LogOffset, StreamId};
+use stratalog::ingest::OperationRecord;
+use stratalog::{Error, ErrorKind, LogOffset, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_service::Config;
 

@@ -8,8 +8,6 @@
 //! appending thread runs that loop instead. If a stream has many consumers, they read its newest records from
 //! a [`shared`] window.
 
-#[cfg(feature = "async")]
-mod batch_stream;
 mod delivery;
 mod feed;
 mod handle;
@@ -17,7 +15,6 @@ mod incarnation;
 mod interrupt;
 mod options;
 mod pull;
-mod pull_cursor;
 mod purges;
 mod reader;
 mod reports;
@@ -31,8 +28,6 @@ mod threads;
 use std::any::Any;
 use std::sync::Arc;
 
-#[cfg(feature = "async")]
-pub use batch_stream::BatchStream;
 pub use delivery::MAX_TURN;
 pub(crate) use feed::{Feed, FeedReader};
 pub use handle::Subscription;
@@ -40,7 +35,10 @@ pub(crate) use incarnation::Incarnation;
 pub use interrupt::Interrupt;
 pub(crate) use options::{BatchLimits, OpenedCursor, Supervision};
 pub use options::{Delivery, PullOptions, Start, SubscribeOptions};
+#[cfg(feature = "async")]
+pub use pull::BatchStream;
 pub use pull::Pull;
+pub(crate) use pull::take_all;
 pub(crate) use reports::Reporter;
 pub use reports::{Incident, ReportLimit};
 pub(crate) use state::SharedHub;

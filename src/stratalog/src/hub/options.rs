@@ -31,7 +31,8 @@ pub enum Start {
     /// from then on protects later records from being purged.
     ///
     /// A subscription [advances the cursor](SubscribeOptions::advance_cursor) past what its callback consumes.
-    /// A [`Pull`](crate::Pull) cannot tell when a batch has been processed, so its owner advances the cursor.
+    /// A [`Pull`](crate::Pull) cannot tell when a batch has been processed, so its owner
+    /// [acknowledges](crate::Pull::acknowledge) each one.
     Cursor(String),
 }
 

@@ -1,9 +1,9 @@
 //! The handle to a collection's cursor.
 
-use super::{Collection, LogRecords, Result};
-use crate::backend::Peek;
+use super::backend::Peek;
+use super::{Collection, LogRecords};
 use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
-use crate::{Cursor, SeqId};
+use crate::{Cursor, Result, SeqId};
 
 /// A handle to a named cursor, created by [`Collection::cursor`]. See [`Collection`] for an example.
 ///
@@ -24,8 +24,12 @@ impl CollectionCursor {
 
     /// Returns the cursor's position, or `None` if it does not exist.
     pub fn get(&self) -> Result<Option<Cursor>> {
-        Ok(crate::backend::cursor_state(self.collection.ingest.backend()?, self.collection.id(), &self.name)?
-            .cursor)
+        Ok(crate::ingest::backend::cursor_state(
+            self.collection.ingest.backend()?,
+            self.collection.id(),
+            &self.name,
+        )?
+        .cursor)
     }
 
     /// Returns the position from which a consumer must resume. A missing cursor is created at the purge
@@ -55,7 +59,7 @@ impl CollectionCursor {
     /// rolled back and was not opened. To continue, drop the subscriptions, pull consumers and other cursor
     /// handles that opened it earlier, and open it again.
     pub fn advance(&self, to: SeqId) -> Result<Cursor> {
-        Ok(self.claim()?.advance(to).map_err(|error| error.named(&self.collection.name))?)
+        self.claim()?.advance(to).map_err(|error| error.named(&self.collection.name))
     }
 
     /// Like [`advance`](Self::advance), but does not block the executor. Requires the `async` feature.
@@ -66,7 +70,7 @@ impl CollectionCursor {
         let ingest = &self.collection.ingest;
         let id = self.collection.id();
         ingest.0.backend.check_open()?;
-        Ok(crate::log::metadata::claims::advance_async(
+        crate::log::metadata::claims::advance_async(
             ingest.pool(),
             ingest.0.hub.feed.clone(),
             id,
@@ -74,7 +78,7 @@ impl CollectionCursor {
             to,
         )
         .await
-        .map_err(|error| error.named(&self.collection.name))?)
+        .map_err(|error| error.named(&self.collection.name))
     }
 
     /// Durably moves the cursor back to a SeqId.
@@ -88,7 +92,7 @@ impl CollectionCursor {
     /// [`Purged`](crate::Error::Purged) if `to` is before the purge point, and
     /// [`CursorDirection`](crate::Error::CursorDirection) if it is after the cursor.
     pub fn rollback(&self, to: SeqId) -> Result<Cursor> {
-        Ok(self.claim()?.rollback(to).map_err(|error| error.named(&self.collection.name))?)
+        self.claim()?.rollback(to).map_err(|error| error.named(&self.collection.name))
     }
 
     /// Removes the cursor and returns whether it existed.
@@ -98,7 +102,7 @@ impl CollectionCursor {
     /// [`subscribe_all`](super::Ingest::subscribe_all), which would lose its position in the collection. Remove such
     /// a cursor with [`retire_cursor`](super::Ingest::retire_cursor).
     pub fn remove(&self) -> Result<bool> {
-        Ok(self.claim()?.remove(&self.lease)?)
+        self.claim()?.remove(&self.lease)
     }
 
     /// Counts the records after the cursor, or all unpurged records if it does not exist.

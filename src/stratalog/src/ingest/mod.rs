@@ -28,6 +28,7 @@
 //! ```
 
 pub(crate) mod admin;
+pub(crate) mod backend;
 mod collection;
 mod condition;
 mod cursor;
@@ -36,17 +37,12 @@ mod handle;
 pub(crate) mod json;
 mod operations;
 mod options;
-mod pull;
+mod pending;
+mod record;
+mod status;
 mod subscriptions;
 mod traits;
 
-pub use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingAppend, Result};
-pub use crate::record::{
-    DecodeError, DuplicateKeyError, Embedding, EmbeddingRef, EmbeddingView, EncodeError, Encoding, LogRecord,
-    MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES, Metadata, MetadataValue,
-    MetadataView, NotARecord, Operation, OperationRecord, OperationRef, RECORD_VERSION, RecordView,
-    SparseVector, SparseVectorError, ValueView,
-};
 pub use collection::{Collection, LogRecords};
 pub use cursor::CollectionCursor;
 pub use handle::Ingest;
@@ -54,8 +50,13 @@ pub use handle::Ingest;
 pub use json::{Envelope, JsonError, JsonLine, parse_line, write_line};
 pub use operations::Operations;
 pub use options::IngestOptions;
-#[cfg(feature = "async")]
-pub use pull::BatchStream;
-pub use pull::Pull;
+pub use pending::PendingAppend;
+pub use record::{
+    DecodeError, DuplicateKeyError, Embedding, EmbeddingRef, EmbeddingView, EncodeError, Encoding, LogRecord,
+    MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES, Metadata, MetadataValue,
+    MetadataView, NotARecord, Operation, OperationRecord, OperationRef, RECORD_VERSION, RecordView,
+    SparseVector, SparseVectorError, ValueView,
+};
+pub use status::{CollectionInfo, CollectionStatus, IngestStatus};
 pub use subscriptions::{CollectionProgress, Subscriptions};
 pub use traits::{Consume, Consumer, Producer};

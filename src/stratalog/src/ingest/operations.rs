@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
-use super::{Error, OperationRecord, Result};
+use super::OperationRecord;
 use crate::batch::{AppendOptions, Batch};
+use crate::{Error, Result};
 
 impl Batch {
     /// Encodes operation records, so that they can be given a [producer](Self::producer) or a

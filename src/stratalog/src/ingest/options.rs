@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Ingest, Result};
+use super::Ingest;
 use crate::storage::{MemoryStorage, Storage};
-use crate::{Delivery, Log, Options};
+use crate::{Delivery, Log, Options, Result};
 
 /// Options for opening a local [`Ingest`].
 ///
@@ -14,7 +14,7 @@ use crate::{Delivery, Log, Options};
 /// use stratalog::ingest::IngestOptions;
 ///
 /// let ingest = IngestOptions::new().log(Options::new().segment_bytes(16 << 20)).ephemeral()?;
-/// # Ok::<(), stratalog::ingest::Error>(())
+/// # Ok::<(), stratalog::Error>(())
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct IngestOptions {

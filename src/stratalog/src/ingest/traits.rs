@@ -1,7 +1,9 @@
 //! The `Producer` and `Consumer` interfaces of Chroma's `chromadb.ingest` module.
 
-use super::{LogRecord, OperationRecord, Result};
-use crate::{ConsumeError, PurgePoint, SeqId, StreamName, SubscribeOptions, Subscription, SubscriptionId};
+use super::{LogRecord, OperationRecord};
+use crate::{
+    ConsumeError, PurgePoint, Result, SeqId, StreamName, SubscribeOptions, Subscription, SubscriptionId,
+};
 
 /// A subscription callback.
 ///
@@ -14,8 +16,8 @@ pub type Consume = Box<dyn FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Sen
 /// accept any name, UUID or closure. The traits take concrete types, so that they can be used as `dyn`:
 ///
 /// ```
-/// use stratalog::Start;
-/// use stratalog::ingest::{Consumer, Ingest, OperationRecord, Producer, Result};
+/// use stratalog::ingest::{Consumer, Ingest, OperationRecord, Producer};
+/// use stratalog::{Result, Start};
 ///
 /// fn add_and_print(producer: &dyn Producer, consumer: &dyn Consumer) -> Result<()> {
 ///     let seq_id = producer.submit_embedding("packages".into(), &OperationRecord::add("libc6"))?;
@@ -30,7 +32,7 @@ pub type Consume = Box<dyn FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Sen
 ///
 /// let ingest = Ingest::ephemeral()?;
 /// add_and_print(&ingest, &ingest)?;
-/// # Ok::<(), stratalog::ingest::Error>(())
+/// # Ok::<(), stratalog::Error>(())
 /// ```
 pub trait Producer: Send + Sync {
     /// Atomically appends a batch and returns one SeqId per record, in order, once it is committed.
@@ -38,8 +40,8 @@ pub trait Producer: Send + Sync {
     /// Record IDs may repeat within a batch. An empty batch writes nothing.
     ///
     /// # Errors
-    /// Returns [`BatchSize`](super::Error::BatchSize) or [`Limit`](crate::Error::Limit) if the batch is too
-    /// large, and [`Record`](super::Error::Record) if a record cannot be encoded. Nothing is written in these
+    /// Returns [`BatchSize`](crate::Error::BatchSize) or [`Limit`](crate::Error::Limit) if the batch is too
+    /// large, and [`Record`](crate::Error::Record) if a record cannot be encoded. Nothing is written in these
     /// cases. See [`Stream::append`](crate::Stream::append) for storage errors.
     fn submit_embeddings(&self, collection: StreamName, records: &[OperationRecord]) -> Result<Vec<SeqId>>;
 

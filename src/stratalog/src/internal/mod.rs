@@ -8,13 +8,13 @@ pub mod fuzzing;
 
 use std::fmt::Display;
 
-pub use crate::backend::*;
 pub use crate::check::inspect::{Frame, InspectItem, inspect};
 pub use crate::format::control::Control;
 pub use crate::format::frame::Kind as FrameKind;
 pub use crate::format::segment_header::SegmentHeader;
 pub use crate::hub::{Incident, MAX_TURN, ReportLimit};
 pub use crate::ingest::admin::IngestAdmin;
+pub use crate::ingest::backend::*;
 #[cfg(feature = "json")]
 pub use crate::ingest::json::{parse_metadata, write_metadata};
 pub use crate::log::CommitObserver;

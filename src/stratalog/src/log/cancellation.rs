@@ -28,7 +28,7 @@ pub struct Epoch {
 /// A write that is queued or retried can outlive the request that asked for it, and then overwrite a later,
 /// acknowledged write. A server prevents that by calling the backend inside [`scope`](Self::scope) and
 /// cancelling the token when the request ends. An attempt that has already started may still commit;
-/// see [`Backend::fence`](crate::backend::Backend::fence).
+/// see [`Backend::fence`](crate::ingest::backend::Backend::fence).
 ///
 /// Backends check the token after waiting in a queue and before each retry. Clones share one state.
 #[derive(Debug, Clone, Default)]

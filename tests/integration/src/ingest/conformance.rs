@@ -1,7 +1,7 @@
 //! Runs the conformance suite on disk, and in memory with inline delivery.
 
-use stratalog::Delivery;
-use stratalog::ingest::{Ingest, IngestOptions, Result};
+use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::{Delivery, Result};
 use tempfile::TempDir;
 use testkit::conformance::{self, Backend};
 use testkit::small_options;

@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use stratalog::ingest::{
-    Consumer, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer, Result,
-};
+use stratalog::ingest::{Consumer, Ingest, IngestOptions, LogRecord, OperationRecord, Producer};
 use stratalog::{
-    Batch, Condition, ErrorKind, LogOffset, ProducerId, PullOptions, SeqId, Start, StreamId, Uuid, check,
+    Batch, Condition, Error, ErrorKind, LogOffset, ProducerId, PullOptions, Result, SeqId, Start, StreamId,
+    Uuid, check,
 };
 use testkit::buffered_options;
 
@@ -74,7 +73,7 @@ fn opening_and_using_a_log_have_one_error_type() -> std::io::Result<()> {
         Ingest::open(dir.path().join("other")).and_then(|_first| Ingest::open(dir.path().join("other")));
     let error = std::io::Error::from(locked.unwrap_err());
     assert_eq!(error.kind(), std::io::ErrorKind::ResourceBusy);
-    assert!(error.downcast::<stratalog::ingest::Error>().is_ok());
+    assert!(error.downcast::<stratalog::Error>().is_ok());
     Ok(())
 }
 

@@ -60,7 +60,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{self, Ingest};
+use stratalog::ingest::Ingest;
 use stratalog::{SeqId, StreamId};
 use support::Client;
 pub use support::Interceptor;
@@ -76,7 +76,7 @@ pub trait Backend: Send {
     }
 
     /// Closes and reopens the backend. Returns `None`, the default, if the backend is not persistent.
-    fn restart(&mut self) -> ingest::Result<Option<Ingest>> {
+    fn restart(&mut self) -> stratalog::Result<Option<Ingest>> {
         Ok(None)
     }
 
@@ -86,7 +86,7 @@ pub trait Backend: Send {
     }
 
     /// Returns the SeqIds of a collection's records after `position`.
-    fn read_after(&self, id: StreamId, position: SeqId) -> ingest::Result<Vec<SeqId>> {
+    fn read_after(&self, id: StreamId, position: SeqId) -> stratalog::Result<Vec<SeqId>> {
         self.ingest().collection(id).read(position.next()..)?.map(|record| Ok(record?.seq_id)).collect()
     }
 

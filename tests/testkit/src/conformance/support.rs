@@ -5,11 +5,11 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consume, Ingest, LogRecord, OperationRecord, PendingAppend, Pull, Result};
+use stratalog::ingest::{Consume, Ingest, LogRecord, OperationRecord, PendingAppend};
 use stratalog::internal::AppendOptions;
 use stratalog::{
-    Appended, ConsumeError, Cursor, LogOffset, PullOptions, PurgePoint, SeqId, StreamId, SubscribeOptions,
-    SubscriptionId, SubscriptionState, SubscriptionStatus,
+    Appended, ConsumeError, Cursor, LogOffset, Pull, PullOptions, PurgePoint, Result, SeqId, StreamId,
+    SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 
 use super::{Backend, TestResult};
@@ -67,7 +67,7 @@ intercepted! {
     fn subscribe(id: StreamId, options: SubscribeOptions, consume: Consume) -> SubscriptionId =
         Ok(ingest.subscribe(id, options, consume)?.detach());
     fn unsubscribe(id: &SubscriptionId) -> () = ingest.unsubscribe(id);
-    fn pull(id: StreamId, options: PullOptions) -> Pull = ingest.collection(id).pull(options);
+    fn pull(id: StreamId, options: PullOptions) -> Pull<LogRecord> = ingest.collection(id).pull(options);
     fn advance_cursor(id: StreamId, name: &str, seq_id: SeqId) -> Cursor =
         ingest.collection(id).cursor(name).advance(seq_id);
     fn reset() -> () = ingest.reset();

@@ -48,7 +48,7 @@ pub(super) fn persist_cursor(
         return Err(Error::CursorReset { stream: stream.clone(), cursor: name.clone() });
     }
     let Some(last) = last.filter(|last| last.seq_id > opened.seq_id) else { return Ok(()) };
-    match log.collection(stream).cursor(name).advance(last.seq_id).map_err(Error::from) {
+    match log.collection(stream).cursor(name).advance(last.seq_id) {
         Ok(_) => output::note(format_args!(
             "moved cursor {name:?} from SeqId {} to {}, where the output ends; to deliver those records \
              again, roll it back and use a new --output file",
@@ -126,7 +126,7 @@ fn check_from(status: &CollectionStatus, from: u64) -> Result<(), CliError> {
 
 /// Rejects an output file whose last record the log has lost.
 fn check_not_lost(log: &Ingest, stream: &StreamName, last: &LastRecord) -> Result<(), CliError> {
-    match log.collection(stream).log_offset_at(last.seq_id).map_err(Error::from) {
+    match log.collection(stream).log_offset_at(last.seq_id) {
         Ok(_) => Ok(()),
         Err(error @ Error::Diverged { .. }) => {
             let help = "if the writer crashed, run `stratalog recover`; if the log was restored or replaced, \

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use stratalog::ingest::{Error, PendingAppend};
+use stratalog::ingest::PendingAppend;
 use stratalog::internal::AppendOptions;
-use stratalog::{Condition, LogOffset, StreamId};
+use stratalog::{Condition, Error, LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;
 

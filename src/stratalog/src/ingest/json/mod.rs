@@ -36,7 +36,7 @@ pub use parse::{parse_line, parse_metadata};
 pub use write::{write_line, write_metadata};
 
 use crate::ids::{LogOffset, SeqId};
-use crate::record::OperationRecord;
+use crate::ingest::record::OperationRecord;
 
 /// A parsed line: a record and, optionally, its position in a log.
 #[derive(Debug, Clone, PartialEq, Eq)]

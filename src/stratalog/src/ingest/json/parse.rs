@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 
 use super::{JsonError, JsonLine};
 use crate::ids::{LogOffset, SeqId};
-use crate::record::{
+use crate::ingest::record::{
     Embedding, Encoding, Metadata, MetadataValue, Operation, OperationRecord, SparseVector,
     find_duplicate_key,
 };

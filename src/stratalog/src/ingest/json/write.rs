@@ -5,7 +5,7 @@ use std::io;
 use serde::Serialize;
 
 use super::Envelope;
-use crate::record::{
+use crate::ingest::record::{
     Embedding, Encoding, Metadata, MetadataValue, OperationRecord, OperationRef, SparseVector,
 };
 

@@ -1,9 +1,8 @@
 //! One attempt to consume a collection.
 
 use crate::hub::{Feed, Health, Incarnation};
-use crate::ingest::Error;
 use crate::sync::Instant;
-use crate::{StreamName, Subscription, SubscriptionState};
+use crate::{Error, StreamName, Subscription, SubscriptionState};
 
 /// The subscription to a collection, or the failure to start one.
 pub(super) struct Member {

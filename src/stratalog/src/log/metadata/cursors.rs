@@ -42,7 +42,7 @@ impl Cursor {
 }
 
 /// A cursor, which may be missing, and its generation. See
-/// [`Backend::update_cursor`](crate::backend::Backend::update_cursor).
+/// [`Backend::update_cursor`](crate::ingest::backend::Backend::update_cursor).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorState {
     /// The cursor, if it exists.
@@ -55,7 +55,7 @@ pub struct CursorState {
     pub generation: u64,
 }
 
-/// A change to a cursor. See [`Backend::update_cursor`](crate::backend::Backend::update_cursor).
+/// A change to a cursor. See [`Backend::update_cursor`](crate::ingest::backend::Backend::update_cursor).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CursorUpdate {
     /// Moves the cursor forward, creating it if necessary.
@@ -69,7 +69,7 @@ pub enum CursorUpdate {
     Drop,
 }
 
-/// What a consumer stores for one stream. See [`Backend::save_many`](crate::backend::Backend::save_many).
+/// What a consumer stores for one stream. See [`Backend::save_many`](crate::ingest::backend::Backend::save_many).
 #[derive(Debug, Clone)]
 pub struct Save {
     /// The stream.

@@ -8,7 +8,7 @@ use super::{
     EncodeError, HEADER_BYTES, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES,
     RECORD_VERSION, flag, tag,
 };
-use crate::record::{EmbeddingRef, Encoding, Metadata, MetadataValue, OperationRef, SparseVector};
+use crate::ingest::record::{EmbeddingRef, Encoding, Metadata, MetadataValue, OperationRef, SparseVector};
 
 /// Returns the size of the encoded record.
 pub(crate) fn encoded_bytes(record: &OperationRef<'_>) -> Result<usize, EncodeError> {

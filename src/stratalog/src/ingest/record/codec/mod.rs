@@ -57,7 +57,7 @@ mod encode;
 pub use decode::{EmbeddingView, MetadataView, RecordView, ValueView};
 pub(super) use encode::{encode, encoded_bytes};
 
-use crate::record::Encoding;
+pub use crate::error::{DecodeError, EncodeError};
 
 /// The current format version, stored in the first byte of every encoded record.
 pub const RECORD_VERSION: u8 = 1;
@@ -94,58 +94,4 @@ mod tag {
     pub(super) const BOOL_LIST: u8 = 8;
     pub(super) const SPARSE: u8 = 9;
     pub(super) const SPARSE_TOKENS: u8 = 10;
-}
-
-/// The error returned when a record cannot be encoded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum EncodeError {
-    /// The record or one of its fields exceeds a size limit.
-    #[error("{name}: expected at most {limit}, found {size}")]
-    Limit {
-        /// The name of the limit, such as `"id bytes"`.
-        name: &'static str,
-        /// The actual size.
-        size: u64,
-        /// The maximum allowed size.
-        limit: u64,
-    },
-    /// The record's `encoding` field does not match its embedding.
-    #[error(
-        "encoding does not match the embedding: expected {expected}, found {}",
-        .found.map_or("none", Encoding::name)
-    )]
-    Encoding {
-        /// The embedding's element type.
-        expected: Encoding,
-        /// The value of the `encoding` field.
-        found: Option<Encoding>,
-    },
-}
-
-/// The error returned when a payload cannot be decoded as an operation record.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DecodeError {
-    /// The record uses a newer format version. This does not indicate corruption.
-    #[error("operation record: version {found} is newer than supported ({supported}); upgrade stratalog")]
-    UnsupportedVersion {
-        /// The record's version.
-        found: u8,
-        /// The latest supported version, [`RECORD_VERSION`].
-        supported: u8,
-    },
-    /// The payload does not conform to the format.
-    #[error(
-        "the payload is not a valid operation record, and may have been appended as plain bytes (decoding failed \
-         at byte {position}: expected {expected}, found {found})"
-    )]
-    Malformed {
-        /// The byte offset of the error within the payload.
-        position: usize,
-        /// A description of the expected data.
-        expected: &'static str,
-        /// A description of the actual data.
-        found: String,
-    },
 }

@@ -1,10 +1,12 @@
 //! Decoded records, as delivered to consumers.
 
+use std::collections::VecDeque;
+
+use super::OperationRecord;
+use super::codec::{DecodeError, RecordView};
+use crate::error::{Error, NotARecord, Result};
 use crate::ids::{LogOffset, SeqId, StreamName};
 use crate::log::Record;
-
-use super::codec::{DecodeError, RecordView};
-use crate::record::OperationRecord;
 
 /// An operation record and its position in the log.
 ///
@@ -44,29 +46,11 @@ impl LogRecord {
     }
 }
 
-/// A record whose payload is not an operation record.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("SeqId {seq_id} (log offset {log_offset} of stream {stream}): {source}; to skip it, start after it")]
-#[non_exhaustive]
-pub struct NotARecord {
-    /// The collection.
-    pub stream: StreamName,
-    /// The position in the log.
-    pub seq_id: SeqId,
-    /// The position in the collection.
-    pub log_offset: LogOffset,
-    /// The reason that decoding failed.
-    pub source: DecodeError,
-}
-
 /// Decodes a record, and reports its position if it is invalid.
-pub(crate) fn decode_located(stream: &StreamName, record: Record) -> Result<LogRecord, NotARecord> {
+pub(crate) fn decode_located(stream: &StreamName, record: Record) -> Result<LogRecord> {
     let Record { seq_id, log_offset, .. } = record;
-    LogRecord::decode(record).map_err(|source| NotARecord {
-        stream: stream.clone(),
-        seq_id,
-        log_offset,
-        source,
+    LogRecord::decode(record).map_err(|source| {
+        Error::NotARecord(Box::new(NotARecord { stream: stream.clone(), seq_id, log_offset, source }))
     })
 }
 
@@ -76,7 +60,7 @@ pub(crate) fn decode_located(stream: &StreamName, record: Record) -> Result<LogR
 pub(crate) fn decode_prefix(
     stream: &StreamName,
     records: impl ExactSizeIterator<Item = Record>,
-) -> Result<Vec<LogRecord>, NotARecord> {
+) -> Result<Vec<LogRecord>> {
     let mut decoded = Vec::with_capacity(records.len());
     for record in records {
         match decode_located(stream, record) {
@@ -86,4 +70,17 @@ pub(crate) fn decode_prefix(
         }
     }
     Ok(decoded)
+}
+
+/// Removes and returns the records before the first invalid one, with the SeqId of the last. If the invalid record comes
+/// first, it is removed and reported.
+pub(crate) fn take_decoded(
+    stream: &StreamName,
+    records: &mut VecDeque<Record>,
+) -> Result<(Vec<LogRecord>, Option<SeqId>)> {
+    let result = decode_prefix(stream, records.iter().cloned());
+    records.drain(..result.as_ref().map_or(1, Vec::len));
+    let batch = result?;
+    let last = batch.last().map(|record| record.seq_id);
+    Ok((batch, last))
 }

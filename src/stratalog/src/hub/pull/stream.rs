@@ -9,9 +9,11 @@ use std::time::Duration;
 use futures_core::future::BoxFuture;
 use futures_core::{FusedStream, Stream};
 
-use super::pull_cursor::PullCursor;
-use super::{Interrupt, Pull};
+#[cfg(doc)]
+use super::Pull;
+use super::{Buffer, Fetcher, PullCursor};
 use crate::error::Result;
+use crate::hub::Interrupt;
 use crate::ids::SeqId;
 use crate::log::Record;
 use crate::pool::BlockingPool;
@@ -46,27 +48,24 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 /// Dropping the stream does not move any cursor. A read in progress finishes in the background and keeps the
 /// log open until then, so close the log explicitly before reopening it.
 #[must_use = "streams do nothing unless polled"]
-pub struct BatchStream {
-    /// The pending read, or `None` once the stream has ended.
+pub struct BatchStream<R = Record> {
+    /// The pending read, or `None` once there is nothing more to fetch.
     next: Option<NextBatch>,
-    position: SeqId,
-    /// The position at the last request for a batch. An acknowledgement covers only the records after it.
-    previous: SeqId,
+    buffer: Buffer<R>,
     cursor: Option<Arc<PullCursor>>,
     calls: Arc<Calls>,
 }
 
-/// A read that owns the consumer, and returns it with the batch.
-type NextBatch = BoxFuture<'static, Result<(Pull, Vec<Record>)>>;
+/// A read that owns the fetcher, and returns it with the batch.
+type NextBatch = BoxFuture<'static, Result<(Fetcher, Vec<Record>)>>;
 
-impl BatchStream {
-    pub(super) fn new(pull: Pull) -> Self {
+impl<R> BatchStream<R> {
+    pub(super) fn new(fetcher: Fetcher, buffer: Buffer<R>) -> Self {
         let calls = Arc::<Calls>::default();
         BatchStream {
-            position: pull.seq_id(),
-            previous: pull.previous,
-            cursor: pull.cursor.clone(),
-            next: Some(Box::pin(next_batch(pull, Arc::clone(&calls)))),
+            buffer,
+            cursor: fetcher.cursor.clone(),
+            next: Some(Box::pin(next_batch(fetcher, Arc::clone(&calls)))),
             calls,
         }
     }
@@ -74,7 +73,7 @@ impl BatchStream {
     /// Returns the SeqId of the last record yielded, or the start position before the first batch.
     #[must_use]
     pub fn seq_id(&self) -> SeqId {
-        self.position
+        self.buffer.position()
     }
 
     /// Marks the last batch as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].
@@ -87,12 +86,8 @@ impl BatchStream {
     /// # Errors
     /// Returns the errors of [`Pull::acknowledge`].
     pub async fn acknowledge(&mut self) -> Result<()> {
-        self.acknowledge_batch(self.previous, self.position).await
-    }
-
-    pub(crate) async fn acknowledge_batch(&mut self, previous: SeqId, position: SeqId) -> Result<()> {
         let cursor = PullCursor::require(self.cursor.as_ref())?;
-        if !cursor.acknowledge(previous, position, self.next.is_none())? {
+        if !self.buffer.acknowledge(cursor, self.next.is_none())? {
             return Ok(());
         }
         self.calls.save(Arc::clone(cursor), self.calls.interrupt()).await
@@ -114,13 +109,21 @@ impl BatchStream {
         self.calls.save(Arc::clone(cursor), Interrupt::soon_after(Some(Instant::now()))).await
     }
 
-    /// Ends the stream. Its cursor can still be saved.
-    pub(crate) fn end(&mut self) {
+    /// Fills the buffer with the result of the pending read, and prepares the next read.
+    fn poll_fetch(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        let Some(next) = &mut self.next else { return Poll::Ready(Ok(())) };
+        let result = ready!(next.as_mut().poll(context));
         self.next = None;
+        let (fetcher, records) = result?;
+        self.buffer.records = records.into();
+        if !fetcher.is_finished() {
+            self.next = Some(Box::pin(next_batch(fetcher, Arc::clone(&self.calls))));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
-impl Drop for BatchStream {
+impl<R> Drop for BatchStream<R> {
     fn drop(&mut self) {
         self.calls.abandon();
     }
@@ -147,12 +150,14 @@ impl Calls {
         self.abandonments.fetch_add(1, Ordering::SeqCst);
     }
 
-    async fn read(&self, mut pull: Pull) -> Result<(Pull, Vec<Record>)> {
-        pull.check_process()?;
+    async fn read(&self, mut fetcher: Fetcher) -> Result<(Fetcher, Vec<Record>)> {
+        fetcher.check_process()?;
         let interrupt = self.interrupt();
-        let read = move || (pull.interruptibly(&interrupt, |pull| pull.next_batch(Duration::ZERO)), pull);
-        let (batch, pull) = self.pool.run(read)?.await;
-        Ok((pull, batch?))
+        let read = move || {
+            (fetcher.interruptibly(&interrupt, |fetcher| fetcher.next_batch(Some(Duration::ZERO))), fetcher)
+        };
+        let (batch, fetcher) = self.pool.run(read)?.await;
+        Ok((fetcher, batch?))
     }
 
     async fn save(&self, cursor: Arc<PullCursor>, interrupt: Interrupt) -> Result<()> {
@@ -160,45 +165,45 @@ impl Calls {
     }
 }
 
-async fn next_batch(mut pull: Pull, calls: Arc<Calls>) -> Result<(Pull, Vec<Record>)> {
+async fn next_batch(mut fetcher: Fetcher, calls: Arc<Calls>) -> Result<(Fetcher, Vec<Record>)> {
     loop {
         let batch;
-        (pull, batch) = match pull.next_shared_batch() {
-            Some(batch) => (pull, batch),
-            None => calls.read(pull).await?,
+        (fetcher, batch) = match fetcher.next_shared_batch() {
+            Some(batch) => (fetcher, batch),
+            None => calls.read(fetcher).await?,
         };
-        if !batch.is_empty() || pull.is_finished_and_saved() {
-            return Ok((pull, batch));
+        if !batch.is_empty() || fetcher.is_finished_and_saved() {
+            return Ok((fetcher, batch));
         }
-        pull.readable().await;
+        fetcher.readable().await;
     }
 }
 
-impl Stream for BatchStream {
-    type Item = Result<Vec<Record>>;
+impl<R> Stream for BatchStream<R> {
+    type Item = Result<Vec<R>>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.previous = self.position;
-        let Some(next) = &mut self.next else { return Poll::Ready(None) };
-        let result = ready!(next.as_mut().poll(context));
-        self.next = None;
-        let (pull, batch) = result?;
-        self.position = pull.seq_id();
-        if !pull.is_finished() {
-            self.next = Some(Box::pin(next_batch(pull, Arc::clone(&self.calls))));
+        self.buffer.start_request();
+        if self.buffer.records.is_empty() {
+            ready!(self.poll_fetch(context))?;
         }
+        let batch = self.buffer.next_batch().inspect_err(|_| {
+            // The stream ends, so that it cannot skip the record. Its cursor can still be saved.
+            self.next = None;
+            self.buffer.records.clear();
+        })?;
         Poll::Ready((!batch.is_empty()).then_some(Ok(batch)))
     }
 }
 
-impl FusedStream for BatchStream {
+impl<R> FusedStream for BatchStream<R> {
     fn is_terminated(&self) -> bool {
-        self.next.is_none()
+        self.next.is_none() && self.buffer.records.is_empty()
     }
 }
 
-impl fmt::Debug for BatchStream {
+impl<R> fmt::Debug for BatchStream<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BatchStream").field("seq_id", &self.position).finish_non_exhaustive()
+        f.debug_struct("BatchStream").field("seq_id", &self.seq_id()).finish_non_exhaustive()
     }
 }

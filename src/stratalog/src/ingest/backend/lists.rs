@@ -1,8 +1,8 @@
 //! The reads that serve many collections at once.
 
 use super::{Backend, CursorState, PAGE_BYTES, PAGE_RECORDS};
-use crate::outcome::{CollectionInfo, Result};
-use crate::{Error as LogError, Record, SeqId, StreamId};
+use crate::ingest::CollectionInfo;
+use crate::{Error, Record, Result, SeqId, StreamId};
 
 /// The maximum number of entries in a list of reads or saves.
 pub const MAX_LIST_LEN: usize = 128;
@@ -106,7 +106,7 @@ pub(super) fn answer_some<Q, A>(requests: &[Q], call: impl Fn(&[Q]) -> Result<Ve
     let requests = &requests[..requests.len().min(MAX_LIST_LEN)];
     let answers = call(requests)?;
     if !(1..=requests.len()).contains(&answers.len()) {
-        return Err(LogError::Internal("the backend has returned the wrong number of results").into());
+        return Err(Error::Internal("the backend has returned the wrong number of results"));
     }
     Ok(answers)
 }
@@ -130,5 +130,5 @@ pub(crate) fn cursor_state(
     // A service reserves memory for the total.
     let total = PageLimits { records: 1, bytes: 1 };
     let page = answer_some(&[request], |list| backend.read_many(list, total))?.remove(0)?;
-    Ok(page.cursor.ok_or(LogError::Internal("the backend has not looked up the cursor"))?)
+    page.cursor.ok_or(Error::Internal("the backend has not looked up the cursor"))
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::reports::PullReporter;
-use super::state::SharedHub;
-use super::{Incarnation, MAX_TURN, lock_order};
 use crate::error::{Error, Result};
+use crate::hub::reports::PullReporter;
+use crate::hub::state::SharedHub;
+use crate::hub::{Incarnation, MAX_TURN, lock_order};
 use crate::ids::{SeqId, StreamName};
 use crate::log::{Advance, Save};
 use crate::sync::{Instant, OrderedMutex};

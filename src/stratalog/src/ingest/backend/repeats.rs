@@ -4,9 +4,9 @@ use std::future;
 use std::time::Duration;
 
 use super::{AppendOptions, Backend, ConditionSupport, ReadFrom};
-use crate::outcome::{Error, PendingAppend, Result};
+use crate::ingest::PendingAppend;
 use crate::sync::Instant;
-use crate::{Appended, Batch, Condition, Error as LogError, LogOffset, StreamId};
+use crate::{Appended, Batch, Condition, Error, LogOffset, Result, StreamId};
 
 /// The number of attempts to append directly after the compared records, before appending unconditionally.
 const CONDITIONAL_ATTEMPTS: usize = 2;
@@ -39,7 +39,7 @@ pub(super) fn submit(
         };
         match result {
             // The competing batch may be the original attempt, so compare again.
-            Err(Error::Log(LogError::Conflict { next, .. })) => assigned_end = next,
+            Err(Error::Conflict { next, .. }) => assigned_end = next,
             result => return result,
         }
     }
@@ -54,7 +54,7 @@ fn wait_for_offset(backend: &(impl Backend + ?Sized), id: StreamId, offset: LogO
             return Ok(end);
         }
         match backend.wait_for_commit(id, end) {
-            Ok(()) | Err(Error::Log(LogError::Purged { .. })) => {}
+            Ok(()) | Err(Error::Purged { .. }) => {}
             Err(error) => return Err(error),
         }
     }

@@ -10,16 +10,16 @@ use super::{
     AppendOptions, Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState,
     CursorUpdate, Page, PageLimits, PageRequest, ReadFrom, Save, Saved,
 };
+use crate::ingest::{CollectionInfo, CollectionStatus, IngestStatus, PendingAppend};
 use crate::log::cancellation::Cancellation;
 use crate::log::engine::Engine;
 use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::read::{backlog, lookup};
 use crate::log::stats::{self, CompactReport, StreamStats};
 use crate::log::{Append, SnapshotReport};
-use crate::outcome::{CollectionInfo, CollectionStatus, IngestStatus, PendingAppend, Result};
 use crate::{
-    Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset, ProducerId,
-    PurgePoint, ReadMode, Reader, Record, Retention, SeqId, StreamId, StreamName,
+    Appended, Backlog, Batch, CompactOptions, Cursor, Error, Log, LogOffset, ProducerId, PurgePoint,
+    ReadMode, Reader, Record, Result, Retention, SeqId, StreamId, StreamName,
 };
 
 /// How long a conditional submit competes with other writers before it reports a conflict.
@@ -97,7 +97,7 @@ impl Backend for LocalBackend {
 
     fn check_open(&self) -> Result<()> {
         // A poisoned log can still be read, so it counts as open.
-        Ok(self.engine().source.check_open()?)
+        self.engine().source.check_open()
     }
 
     fn submit(
@@ -108,13 +108,13 @@ impl Backend for LocalBackend {
     ) -> Result<PendingAppend> {
         let append = Append { stream: collection, name: collection.name(), batch, options };
         let pending = crate::PendingAppend::submit(&self.engine().appender, &append)?;
-        Ok(PendingAppend::new(async move { Ok(pending.await?) }))
+        Ok(PendingAppend::new(pending))
     }
 
     fn append(&self, collection: &StreamName, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         // `Stream::append` would also run inline subscriptions, which the collection does.
         let append = Append { stream: collection, name: collection.name(), batch, options };
-        Ok(self.engine().appender.append(&append)?)
+        self.engine().appender.append(&append)
     }
 
     fn queue_usage(&self) -> (u64, u64) {
@@ -122,7 +122,7 @@ impl Backend for LocalBackend {
     }
 
     fn sync(&self) -> Result<()> {
-        Ok(self.log.sync()?)
+        self.log.sync()
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
@@ -137,7 +137,7 @@ impl Backend for LocalBackend {
         while records.len() < max_records {
             let mut record = match reader.next_record() {
                 Ok(Some(record)) => record,
-                Err(error) if records.is_empty() => return Err(error.into()),
+                Err(error) if records.is_empty() => return Err(error),
                 // The next page starts with the error.
                 Ok(None) | Err(_) => break,
             };
@@ -159,13 +159,13 @@ impl Backend for LocalBackend {
     }
 
     fn save_many(&self, saves: &[Save], _may_wait: bool) -> Result<Vec<Saved>> {
-        Ok(self.engine().save_many(saves)?)
+        self.engine().save_many(saves)
     }
 
     fn wait_for_commit(&self, id: StreamId, offset: LogOffset) -> Result<()> {
         // The records before `offset` may be in flight as well.
         let mut reader = Reader::for_stream(Arc::clone(&self.engine().source), id, &(offset..));
-        Ok(reader.wait_record(Some(COMMIT_WAIT)).map(drop)?)
+        reader.wait_record(Some(COMMIT_WAIT)).map(drop)
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
@@ -190,11 +190,11 @@ impl Backend for LocalBackend {
 
     fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
         let Engine { store, metadata, source, .. } = self.engine();
-        Ok(stats::stream_sizes(store, metadata, source)?)
+        stats::stream_sizes(store, metadata, source)
     }
 
     fn name_collection(&self, name: &str) -> Result<()> {
-        Ok(self.engine().attributes.name_stream(name).map(drop)?)
+        self.engine().attributes.name_stream(name).map(drop)
     }
 
     fn last_batch(&self, producer: ProducerId) -> Result<Option<(u64, u64)>> {
@@ -202,7 +202,7 @@ impl Backend for LocalBackend {
     }
 
     fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {
-        Ok(self.log.stream(id).first_log_offset_since(unix_micros)?)
+        self.log.stream(id).first_log_offset_since(unix_micros)
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
@@ -213,7 +213,7 @@ impl Backend for LocalBackend {
     }
 
     fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {
-        Ok(lookup::seq_id_at(&self.engine().source, id, offset)?)
+        lookup::seq_id_at(&self.engine().source, id, offset)
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
@@ -227,11 +227,11 @@ impl Backend for LocalBackend {
         update: CursorUpdate,
         generation: u64,
     ) -> Result<CursorState> {
-        Ok(self.engine().cursors.update(id, name, update, generation)?)
+        self.engine().cursors.update(id, name, update, generation)
     }
 
     fn set_attribute(&self, id: StreamId, key: &str, value: Option<&[u8]>) -> Result<()> {
-        Ok(self.engine().attributes.set(id, key, value)?)
+        self.engine().attributes.set(id, key, value)
     }
 
     fn attributes(&self, id: StreamId) -> Result<Attributes> {
@@ -259,7 +259,7 @@ impl Backend for LocalBackend {
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
-        Ok(self.log.backlogs(name, min_records)?)
+        self.log.backlogs(name, min_records)
     }
 
     fn lagging(&self, name: &str) -> Result<Vec<(Backlog, Attributes)>> {
@@ -278,34 +278,34 @@ impl Backend for LocalBackend {
     }
 
     fn apply_retention(&self, retention: &Retention, id: Option<StreamId>) -> Result<u64> {
-        Ok(self.engine().retention.apply(retention, id)?)
+        self.engine().retention.apply(retention, id)
     }
 
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
-        Ok(self.log.compact(options)?)
+        self.log.compact(options)
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
-        Ok(self.log.stream(source).fork(target, from)?)
+        self.log.stream(source).fork(target, from)
     }
 
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
-        Ok(self.log.stream(id).continue_at(next)?)
+        self.log.stream(id).continue_at(next)
     }
 
     fn continue_all(&self, starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
-        Ok(self.engine().gap_writer().continue_streams(starts)?)
+        self.engine().gap_writer().continue_streams(starts)
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {
         Cancellation::check_current()?;
         super::check_deletable(id, &self.attributes(id)?)?;
-        Ok(self.log.stream(id).delete()?)
+        self.log.stream(id).delete()
     }
 
     fn delete_if_empty(&self, id: StreamId) -> Result<bool> {
         Cancellation::check_current()?;
-        Ok(self.engine().purger.delete_stream(id, false)?)
+        self.engine().purger.delete_stream(id, false)
     }
 
     fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
@@ -316,7 +316,7 @@ impl Backend for LocalBackend {
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
         if self.engine().source.is_read_only() {
-            return Err(LogError::ReadOnly.into());
+            return Err(Error::ReadOnly);
         }
         on_accept();
         let mut ids: BTreeSet<_> = self.log.streams().iter().map(|stats| stats.stream).collect();
@@ -326,7 +326,7 @@ impl Backend for LocalBackend {
         // A reset includes Chroma's collections, which `delete` protects.
         ids.into_iter().try_for_each(|id| {
             Cancellation::check_current()?;
-            Ok(self.log.stream(id).delete()?)
+            self.log.stream(id).delete()
         })
     }
 
@@ -342,14 +342,14 @@ impl Backend for LocalBackend {
     }
 
     fn check_ready(&self) -> Result<()> {
-        Ok(self.log.admin().check_writable()?)
+        self.log.admin().check_writable()
     }
 
     fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {
-        Ok(self.log.snapshot(target)?)
+        self.log.snapshot(target)
     }
 
     fn close(&self) -> Result<()> {
-        Ok(self.log.close()?)
+        self.log.close()
     }
 }

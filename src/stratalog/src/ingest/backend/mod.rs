@@ -27,6 +27,7 @@ pub use resend::{causes_resend, error_for_client};
 
 pub use crate::batch::AppendOptions;
 pub use crate::hub::Interrupt;
+use crate::ingest::{CollectionInfo, CollectionStatus, IngestStatus, PendingAppend};
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
@@ -34,10 +35,9 @@ pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 pub use crate::log::metadata::cursors::log_wide_cursor_error;
 use crate::log::stats::CompactReport;
 pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, SaveReport, Saved};
-use crate::outcome::{CollectionInfo, CollectionStatus, Error, IngestStatus, PendingAppend, Result};
 use crate::{
-    Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
-    Record, Retention, SeqId, StreamId, StreamName,
+    Appended, Backlog, Batch, CompactOptions, Cursor, Error, LogOffset, ProducerId, PurgePoint, Record,
+    Result, Retention, SeqId, StreamId, StreamName,
 };
 
 /// The target number of records in one [page](Backend::read_page).
@@ -76,10 +76,10 @@ pub fn check_deletable(id: StreamId, attributes: &Attributes) -> Result<()> {
     if !attributes.contains_key(CHROMA_OWNER) {
         return Ok(());
     }
-    Err(Error::Log(LogError::Invalid(format!(
+    Err(Error::Invalid(format!(
         "collection {id} belongs to a Chroma cluster; delete it in Chroma, after which the service removes it, \
          or use `stratalog delete --force` if it is no longer in Chroma's system database"
-    ))))
+    )))
 }
 
 /// The properties of a backend that are fixed while it is open.
@@ -99,7 +99,7 @@ pub struct BackendInfo {
 
 impl BackendInfo {
     fn unsupported(&self, operation: &str) -> Error {
-        LogError::Invalid(format!("{} does not support {operation}", self.address)).into()
+        Error::Invalid(format!("{} does not support {operation}", self.address))
     }
 }
 
@@ -230,7 +230,7 @@ pub trait Backend: Send + Sync {
             let middle = LogOffset(range.start.0.midpoint(range.end.0));
             match self.read(id, ReadFrom::Offset(middle), 1, 1) {
                 Ok(page) if page.iter().all(|record| record.unix_micros >= unix_micros) => range.end = middle,
-                Ok(_) | Err(Error::Log(LogError::Purged { .. })) => range.start = middle.next(),
+                Ok(_) | Err(Error::Purged { .. }) => range.start = middle.next(),
                 Err(error) => return Err(error),
             }
         }

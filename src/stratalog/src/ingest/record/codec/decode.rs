@@ -9,7 +9,7 @@ use super::{
     DecodeError, HEADER_BYTES, MAX_ID_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES, MAX_RESERVED_VERSION,
     RECORD_VERSION, flag, tag,
 };
-use crate::record::{
+use crate::ingest::record::{
     Embedding, Encoding, MAX_LINEAR_SCAN_KEYS, Metadata, MetadataValue, Operation, OperationRecord,
     SparseVector, find_duplicate_key,
 };

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::error::{Error, Result};
+use crate::error::{Error, Result};
 use crate::log::Appended;
 use crate::log::deferred::in_waker;
 use crate::sync::thread::{self, Thread};

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use super::Interrupt;
 use super::lists::{MAX_LIST_LEN, answer_some};
-use crate::Error as LogError;
 use crate::log::cancellation::Cancellation;
 use crate::log::deferred::check_not_in_waker;
-use crate::outcome::{Error, Result};
 use crate::sync::{Condvar, Instant, Mutex};
+use crate::{Error, Result};
 
 /// How long after the start of a list the next one may start without waiting for the response. On a slow network, that
 /// wait would add up to a round trip to each call.
@@ -102,8 +101,7 @@ impl<Q, A> Combiner<Q, A> {
     fn send_list(&self, requests: &[Q]) -> Result<Vec<A>> {
         // The leader's own token must not cancel the requests of other threads.
         let send = || Cancellation::default().scope(|| answer_some(requests, &self.send));
-        catch_unwind(AssertUnwindSafe(send))
-            .unwrap_or_else(|_| Err(LogError::Internal("the backend panicked").into()))
+        catch_unwind(AssertUnwindSafe(send)).unwrap_or_else(|_| Err(Error::Internal("the backend panicked")))
     }
 }
 
@@ -202,7 +200,7 @@ mod tests {
             let flag = Arc::clone(&stop);
             let combiner = Combiner::new("", move |list: &[usize]| {
                 flag.store(is_interrupted, Ordering::SeqCst);
-                if list[0] == 0 { Err(LogError::Cancelled.into()) } else { Ok(list.to_vec()) }
+                if list[0] == 0 { Err(Error::Cancelled) } else { Ok(list.to_vec()) }
             });
             assert_eq!(call_together(&combiner, &stop).iter().flatten().count(), answered);
         }

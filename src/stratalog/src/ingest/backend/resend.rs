@@ -3,15 +3,14 @@
 //! The client, the service and its backend must agree on these. A later batch that was written in the meantime would
 //! overtake the one that is resent.
 
-use crate::error::{Error as LogError, ErrorKind};
-use crate::outcome::Error;
+use crate::error::{Error, ErrorKind};
 
 /// Returns the error that the service reports to a client whose batch has failed with `error`.
 #[must_use]
 pub fn error_for_client(error: Error) -> Error {
     match error {
         // PostgreSQL fails an append after it has lost the service's previous one, which may have been any client's.
-        Error::Log(LogError::Diverged { .. }) => Error::Unreachable {
+        Error::Diverged { .. } => Error::Unreachable {
             address: "the service's database".to_owned(),
             reason: "it has just been restored".to_owned(),
         },

@@ -2,8 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 
+use crate::ingest::CollectionStatus;
 use crate::log::Observers;
-use crate::outcome::CollectionStatus;
 use crate::sync::Mutex;
 use crate::{SeqId, StreamId};
 

@@ -10,9 +10,9 @@ use super::{
     answer_all,
 };
 use crate::hub::{BatchLimits, Feed, FeedReader};
+use crate::ingest::CollectionStatus;
 use crate::log::CommitObserver;
 use crate::log::metadata::claims::{Claims, CursorStore};
-use crate::outcome::{self, CollectionStatus};
 use crate::{ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
 
 /// A feed that serves the hub's non-blocking queries from a [`StatusCache`].
@@ -21,7 +21,7 @@ pub(crate) struct CachedFeed {
     backend: Arc<dyn Backend>,
     cache: Arc<StatusCache>,
     claims: Arc<Claims>,
-    reads: Arc<Combiner<PageRequest, outcome::Result<Page>>>,
+    reads: Arc<Combiner<PageRequest, Result<Page>>>,
     saves: Arc<Combiner<Save, Saved>>,
 }
 
@@ -39,11 +39,11 @@ impl CachedFeed {
     ///
     /// A server that also rejects a status query no longer accepts our credentials. That can be fixed, so it
     /// is reported as an outage and the subscription keeps retrying.
-    fn request<T>(&self, id: StreamId, request: impl Fn() -> outcome::Result<T>) -> outcome::Result<T> {
+    fn request<T>(&self, id: StreamId, request: impl Fn() -> Result<T>) -> Result<T> {
         match request() {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => {
                 self.backend.check_open()?;
-                self.backend.collection(id).map_err(|error| outcome::Error::Unreachable {
+                self.backend.collection(id).map_err(|error| crate::Error::Unreachable {
                     address: self.backend.info().address.clone(),
                     reason: error.to_string(),
                 })?;
@@ -61,7 +61,7 @@ impl CursorStore for CachedFeed {
     }
 
     fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState> {
-        Ok(super::cursor_state(&*self.backend, stream, name)?)
+        super::cursor_state(&*self.backend, stream, name)
     }
 
     fn update_cursor(
@@ -71,7 +71,7 @@ impl CursorStore for CachedFeed {
         update: CursorUpdate,
         generation: u64,
     ) -> Result<CursorState> {
-        Ok(self.backend.update_cursor(stream, name, update, generation)?)
+        self.backend.update_cursor(stream, name, update, generation)
     }
 
     fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
@@ -128,7 +128,7 @@ impl Feed for CachedFeed {
     }
 
     fn check_position(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        Ok(self.reads.call(PageRequest { after: seq_id, ..PageRequest::status(stream) })?.map(drop)?)
+        self.reads.call(PageRequest { after: seq_id, ..PageRequest::status(stream) })?.map(drop)
     }
 
     fn save(&self, save: Save) -> Result<SaveReport> {

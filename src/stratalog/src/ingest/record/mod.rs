@@ -4,12 +4,13 @@ mod codec;
 mod log_record;
 mod metadata;
 
+pub use crate::error::NotARecord;
 pub use codec::{
     DecodeError, EmbeddingView, EncodeError, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES,
     MAX_PAYLOAD_BYTES, MetadataView, RECORD_VERSION, RecordView, ValueView,
 };
-pub use log_record::{LogRecord, NotARecord};
-pub(crate) use log_record::{decode_located, decode_prefix};
+pub use log_record::LogRecord;
+pub(crate) use log_record::{decode_located, decode_prefix, take_decoded};
 pub use metadata::{DuplicateKeyError, Metadata, MetadataValue, SparseVector, SparseVectorError};
 pub(crate) use metadata::{MAX_LINEAR_SCAN_KEYS, find_duplicate_key};
 
@@ -446,9 +447,10 @@ impl<'a> OperationRef<'a> {
     /// Checks that `encoding` matches the embedding, if there is one.
     pub(crate) fn check_encoding(&self) -> Result<(), EncodeError> {
         match self.embedding.map(|embedding| embedding.encoding()) {
-            Some(expected) if self.encoding != Some(expected) => {
-                Err(EncodeError::Encoding { expected, found: self.encoding })
-            }
+            Some(expected) if self.encoding != Some(expected) => Err(EncodeError::Encoding {
+                expected: expected.name(),
+                found: self.encoding.map(Encoding::name),
+            }),
             _ => Ok(()),
         }
     }

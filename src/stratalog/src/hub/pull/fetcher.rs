@@ -1,58 +1,31 @@
-//! Pull-based consumption of a stream, blocking or async.
+//! The part of a pull consumer that does not depend on the type of its records.
 
 use std::future::poll_fn;
+use std::mem;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
-use std::{fmt, mem};
 
-use super::options::{BatchLimits, PullOptions, Start};
-use super::pull_cursor::PullCursor;
-use super::reader::{BatchReader, Records};
-use super::reports::PullReporter;
-use super::state::SharedHub;
-use super::{Incarnation, Interrupt, lock_order};
+use super::cursor::PullCursor;
 use crate::error::{Error, Result};
+use crate::hub::options::{BatchLimits, PullOptions, Start};
+use crate::hub::reader::{BatchReader, Records};
+use crate::hub::reports::PullReporter;
+use crate::hub::state::SharedHub;
+use crate::hub::{Incarnation, Interrupt, lock_order};
 use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
 use crate::log::deferred::{check_not_in_waker, wake};
 use crate::log::metadata::claims::Lease;
 use crate::sync::{Condvar, Instant, OrderedMutex};
 
-/// A consumer that fetches batches from a stream on demand, created by [`Stream::pull`](crate::Stream::pull).
-///
-/// It returns the existing records first and then waits for new ones. A `Pull` keeps its log open.
-///
-/// If it starts from a cursor, [`acknowledge`](Self::acknowledge) each batch once you have processed it, and
-/// [`save`](Self::save) before you stop. The cursor is saved only inside these calls and `next_batch`, and not on drop.
-/// Give each consumer its own cursor. A save logs a warning if it finds that someone else has advanced the cursor.
-///
-/// # Examples
-///
-/// ```
-/// # let dir = tempfile::tempdir()?;
-/// # let orders = stratalog::Log::open(dir.path())?.stream("orders");
-/// orders.append(["created"])?;
-///
-/// let mut pull = orders.pull(stratalog::Start::cursor("billing"))?;
-/// # let is_running = || orders.cursor("billing").backlog() > 0;
-/// while is_running() {
-///     for record in pull.next_batch(std::time::Duration::from_secs(1))? {
-///         println!("{:?}", record.payload);
-///     }
-///     pull.acknowledge()?;
-/// }
-/// pull.save()?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-pub struct Pull {
+/// Reads the records of a pull consumer, and waits for new ones. It may be ahead of what the owner has received.
+pub(super) struct Fetcher {
     state: SharedHub,
     stream: StreamName,
     end: Option<SeqId>,
     limits: BatchLimits,
     position: SeqId,
-    /// The position at the last request for a batch. An acknowledgement covers only the records after it.
-    pub(super) previous: SeqId,
     finished: bool,
     /// Whether the last read found no records.
     is_caught_up: bool,
@@ -68,8 +41,8 @@ pub struct Pull {
     _lease: Option<Lease>,
 }
 
-impl Pull {
-    pub(crate) fn new(state: SharedHub, name: &StreamName, options: &PullOptions) -> Result<Self> {
+impl Fetcher {
+    pub(super) fn new(state: SharedHub, name: &StreamName, options: &PullOptions) -> Result<Self> {
         options.limits.validate()?;
         let PullOptions { end, allow_unsynced, .. } = *options;
         let stream = name.id();
@@ -93,12 +66,11 @@ impl Pull {
             )),
             _ => None,
         };
-        let mut pull = Pull {
+        let mut fetcher = Fetcher {
             stream: name.clone(),
             end,
             limits: options.limits,
             position: start,
-            previous: start,
             finished: end.is_some_and(|end| end <= start),
             is_caught_up: false,
             wait_error: None,
@@ -110,77 +82,27 @@ impl Pull {
             _lease: lease,
             state,
         };
-        pull.reader.share(pull.state.dispatcher.add_pull(stream, &pull.waker));
-        Ok(pull)
+        fetcher.reader.share(fetcher.state.dispatcher.add_pull(stream, &fetcher.waker));
+        Ok(fetcher)
     }
 
-    /// Returns the next batch, waiting up to `timeout` for records, or indefinitely if it is `None`.
-    ///
-    /// The batch is empty if the timeout elapsed or the range is exhausted. Use
-    /// [`is_finished`](Pull::is_finished) to distinguish the two. The timeout does not apply to a
-    /// [sync](crate::SubscribeOptions::allow_unsynced) of the batch.
-    ///
-    /// If there is no batch to return, this first saves the [acknowledged](Self::acknowledge) position.
-    ///
-    /// If a server has not answered three seconds after the timeout, this logs that and returns an empty batch, and the
-    /// next call tries again. A timeout of zero instead fetches the records that exist, within the client's deadline.
-    ///
-    /// # Errors
-    /// Returns [`Error::Closed`] if the log is closed. If the records cannot be synced, the log is poisoned and every
-    /// further call fails.
-    ///
-    /// Records that cannot be read, such as corrupt ones, are reported after the records that precede them. On a local
-    /// log, the next call continues past them, and the cursor passes them once you acknowledge a later record. To keep the
-    /// cursor before them, stop at the error.
-    ///
-    /// A consumer that started from a cursor fails with [`Error::Deleted`] once its stream has been deleted. It can
-    /// also return the errors of [`save`](Self::save).
-    pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<Record>> {
-        let timeout = timeout.into();
-        self.previous = self.position;
+    /// Fetches the records for [`Pull::next_batch`](super::Pull::next_batch).
+    pub(super) fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {
         self.timeout = timeout.filter(|timeout| !timeout.is_zero());
         if timeout == Some(Duration::ZERO) {
             return self.read_or_save().map(Option::unwrap_or_default);
         }
         let deadline = self.deadline();
         let late = Interrupt::soon_after(deadline);
-        let result = self.interruptibly(&late, |pull| pull.wait_for_batch(deadline));
+        let result = self.interruptibly(&late, |fetcher| fetcher.wait_for_batch(deadline));
         if self.was_interrupted {
             self.waker.report_outage("the log has not answered within the timeout of next_batch");
         }
         result
     }
 
-    /// Marks the last batch as processed, so that the cursor may pass it.
-    ///
-    /// This saves the cursor if the consumer has caught up, and about every 100 ms while it is behind, so it is cheap to
-    /// call after each batch. After a crash, the consumer can receive that much work again, plus one batch.
-    ///
-    /// Call this before you ask for the next batch. An empty batch needs no acknowledgement, but may get one.
-    ///
-    /// To work on several batches at once, call the cursor's [`advance`](crate::StreamCursor::advance) instead. That
-    /// commits each time, so call it after a round of work, once every record up to its SeqId has been processed.
-    ///
-    /// This waits for a server as long as the last `next_batch` would have, so that a loop with a timeout can stop in an
-    /// outage. A save that takes longer is logged and left to a later call, or fails if the range is finished.
-    ///
-    /// # Errors
-    ///
-    /// * [`Error::Invalid`] if an earlier batch has not been acknowledged. To receive that batch again,
-    ///   [`save`](Self::save) and drop this consumer, and create a new one from the same cursor.
-    /// * [`Error::Invalid`] if the consumer did not start from a cursor, or [`Error::ReadOnly`] if it cannot write.
-    /// * [`Error::CursorReset`] if the cursor has been rolled back or removed, or [`Error::Deleted`] if its stream has
-    ///   been deleted. A save never undoes these. To continue, create a new consumer.
-    /// * Any other error of [`advance`](crate::StreamCursor::advance). The next save then tries again.
-    pub fn acknowledge(&mut self) -> Result<()> {
-        self.acknowledge_batch(self.previous, self.position)
-    }
-
-    pub(crate) fn acknowledge_batch(&mut self, previous: SeqId, position: SeqId) -> Result<()> {
-        let cursor = PullCursor::require(self.cursor.as_ref())?;
-        if !cursor.acknowledge(previous, position, self.is_caught_up || self.finished)? {
-            return Ok(());
-        }
+    /// Saves `cursor`, but waits for a server only as long as the last read would have.
+    pub(super) fn save_within_timeout(&self, cursor: &PullCursor) -> Result<()> {
         let Some(deadline) = self.deadline() else { return cursor.save() };
         let late = Interrupt::soon_after(Some(deadline));
         match late.scope(|| cursor.save()) {
@@ -193,23 +115,8 @@ impl Pull {
         }
     }
 
-    /// Saves the [acknowledged](Self::acknowledge) position now, so that a stop repeats no acknowledged batch.
-    ///
-    /// This acknowledges nothing itself, so it is also correct after a batch has failed. It waits for a server for only
-    /// three seconds, whatever the client's deadline.
-    ///
-    /// # Errors
-    /// Returns the errors of [`acknowledge`](Self::acknowledge), except that an unacknowledged batch is not an error.
-    pub fn save(&mut self) -> Result<()> {
-        let cursor = PullCursor::require(self.cursor.as_ref())?;
-        Interrupt::soon_after(Some(Instant::now())).scope(|| cursor.save())
-    }
-
-    /// Waits until [`next_batch`](Pull::next_batch) may have something new to return. Works with any executor.
-    ///
-    /// This does not read, so it never blocks and is cancel safe. Follow it with a call that has a zero
-    /// timeout, on a thread that may block. `into_stream` does both, and needs the `async` feature.
-    pub async fn readable(&mut self) {
+    /// Waits until a read may find something new.
+    pub(super) async fn readable(&mut self) {
         match if self.is_caught_up { self.prepare_wait() } else { Ok(false) } {
             Ok(true) => {
                 let registration = Registration(&self.waker);
@@ -227,23 +134,19 @@ impl Pull {
         }
     }
 
-    /// Converts this consumer into a [`Stream`](futures_core::Stream) of batches. Requires the `async`
-    /// feature.
-    #[cfg(feature = "async")]
-    pub fn into_stream(self) -> super::BatchStream {
-        super::BatchStream::new(self)
-    }
-
-    /// Returns the SeqId of the last record returned, or the start position before the first batch.
-    #[must_use]
-    pub fn seq_id(&self) -> SeqId {
+    /// Returns the SeqId of the last record fetched, or the start position.
+    pub(super) fn position(&self) -> SeqId {
         self.position
     }
 
-    /// Returns `true` once every record in the range has been returned.
-    #[must_use]
-    pub fn is_finished(&self) -> bool {
+    /// Returns whether every record in the range has been fetched.
+    pub(super) fn is_finished(&self) -> bool {
         self.finished
+    }
+
+    /// Returns whether the last read has found nothing more to fetch.
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_caught_up || self.finished
     }
 
     /// Returns whether there is nothing left to read or save.
@@ -376,7 +279,7 @@ impl Pull {
     }
 }
 
-impl Drop for Pull {
+impl Drop for Fetcher {
     fn drop(&mut self) {
         if self.check_process().is_err() {
             return;
@@ -385,15 +288,6 @@ impl Drop for Pull {
         if let Some(end) = self.end {
             self.state.scheduler().remove_end_waiter(end, self.waker.key);
         }
-    }
-}
-
-impl fmt::Debug for Pull {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pull")
-            .field("stream", &self.stream)
-            .field("seq_id", &self.position)
-            .finish_non_exhaustive()
     }
 }
 
@@ -407,9 +301,9 @@ impl Drop for Registration<'_> {
     }
 }
 
-/// Wakes the thread or async task that is waiting on a [`Pull`].
-pub(super) struct PullWaker {
-    pub(super) key: u64,
+/// Wakes the thread or async task that is waiting on a pull consumer.
+pub(in crate::hub) struct PullWaker {
+    pub(in crate::hub) key: u64,
     reporter: Arc<PullReporter>,
     state: OrderedMutex<WakerState>,
     woken: Condvar,
@@ -428,11 +322,11 @@ impl PullWaker {
     }
 
     /// Reports that the backend cannot learn of new records, so that no wakeup will come.
-    pub(super) fn report_outage(&self, error: &str) {
+    pub(in crate::hub) fn report_outage(&self, error: &str) {
         self.reporter.report_outage(error);
     }
 
-    pub(super) fn wake(&self) {
+    pub(in crate::hub) fn wake(&self) {
         let task = {
             let mut state = self.state.lock();
             state.woken = true;
