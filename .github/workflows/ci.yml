@@ -29,6 +29,7 @@ jobs:
           - release
           - parquet package
           - examples
+          - stores
     steps:
       - uses: actions/checkout@v4
         with:
@@ -37,8 +38,8 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.stages }}
-      # The gate installs PostgreSQL 18, actionlint and cargo-deny from conda-forge.
-      - if: matrix.stages == 'services'
+      # The gate installs PostgreSQL 18, actionlint and cargo-deny from conda-forge, and `stores` installs pgvector.
+      - if: matrix.stages == 'services' || matrix.stages == 'stores'
         uses: mamba-org/setup-micromamba@v2
       # One test mounts file systems in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
@@ -153,6 +154,7 @@ jobs:
           - .ci/run disks soak scale
           - .ci/run extended portable cross wine
           - .ci/run browser parquet compare package release
+          - .ci/run stores
           - ROUNDS=50 SEED=$RANDOM .ci/run examples
           - FULL_SIZE=1 .ci/run miri
           - FULL_SIZE=1 .ci/run python chroma

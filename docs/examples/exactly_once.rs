@@ -11,14 +11,14 @@
 //! cargo run --example exactly_once
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{self, Command};
 
-use stratalog::ingest::{Ingest, LogRecord, Operation, OperationRecord};
+use stratalog::ingest::{Ingest, LogRecord, Metadata, OperationRecord, Row, materialize};
 use stratalog::storage::{DiskStorage, Storage};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 
@@ -63,7 +63,7 @@ fn produce(directory: &Path) -> Result<()> {
 }
 
 /// Applies all outstanding records, or exits without saving after `crash_after` of them.
-fn consume(directory: &Path, mut crash_after: Option<u64>) -> Result<()> {
+fn consume(directory: &Path, crash_after: Option<u64>) -> Result<()> {
     let ingest = Ingest::open(directory.join("log"))?;
     let mut state = State::load(directory)?;
     let newest = ingest.collection(COLLECTION).stats()?.last_seq_id;
@@ -80,18 +80,14 @@ fn consume(directory: &Path, mut crash_after: Option<u64>) -> Result<()> {
         .max_batch_records(100)
         .max_batch_bytes(1 << 20);
     let directory = directory.to_owned();
+    let crash_at = crash_after.map(|records| state.changes + records);
     let subscription = ingest.collection(COLLECTION).subscribe(options, move |records| {
         // Update a copy: if saving fails, the batch is redelivered and must see the old state.
         let mut next = state.clone();
-        for record in records {
-            next.apply(record);
-            if let Some(remaining) = &mut crash_after {
-                *remaining -= 1;
-                if *remaining == 0 {
-                    // Simulate a crash by exiting without saving the state or closing the log.
-                    process::exit(137);
-                }
-            }
+        next.apply(records)?;
+        if crash_at.is_some_and(|changes| next.changes >= changes) {
+            // Simulate a crash by exiting without saving the state or closing the log.
+            process::exit(137);
         }
         next.save(&directory)?;
         state = next;
@@ -107,9 +103,7 @@ fn check(directory: &Path) -> Result<()> {
     let actual = State::load(directory)?;
     let ingest = Ingest::open(directory.join("log"))?;
     let mut expected = State::default();
-    for record in ingest.log().ok_or("not a local log")?.stream(COLLECTION).read(..)? {
-        expected.apply(&LogRecord::decode(record?)?);
-    }
+    expected.apply(&ingest.collection(COLLECTION).read(..)?.collect::<stratalog::Result<Vec<_>>>()?)?;
     if actual != expected {
         return Err(format!("expected {expected:?}, found {actual:?}").into());
     }
@@ -122,27 +116,40 @@ fn check(directory: &Path) -> Result<()> {
     Ok(ingest.close()?)
 }
 
-/// The current value of each ID, and the SeqId of the last applied record.
+/// The current embedding of each ID, and the SeqId of the last applied record.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct State {
     seq_id: SeqId,
     changes: u64,
-    values: BTreeMap<String, f32>,
+    values: BTreeMap<String, Option<Vec<f32>>>,
 }
 
 impl State {
-    fn apply(&mut self, entry: &LogRecord) {
-        let id = entry.record.id().to_owned();
-        match entry.record.operation() {
-            Operation::Delete => drop(self.values.remove(&id)),
-            _ => {
-                let first = entry.record.embedding().and_then(|e| e.f32s().and_then(|mut f| f.next()));
-                self.values.insert(id, first.unwrap_or_default());
-            }
+    fn apply(&mut self, records: &[LogRecord]) -> Result<()> {
+        let ids: BTreeSet<_> = records.iter().map(|entry| entry.record.id()).collect();
+        let changes = materialize(records, ids.into_iter().filter_map(|id| self.row(id)))?;
+        for id in changes.deletes {
+            self.values.remove(&id);
+        }
+        for row in changes.upserts {
+            self.values.insert(row.id, row.embedding.map(|embedding| embedding.to_vec()));
         }
         // This count reveals any record that is applied twice.
-        self.changes += 1;
-        self.seq_id = entry.seq_id;
+        self.changes += records.len() as u64;
+        self.seq_id = records.last().map_or(self.seq_id, |last| last.seq_id);
+        Ok(())
+    }
+
+    fn row(&self, id: &str) -> Option<Row> {
+        Some(Row {
+            id: id.to_owned(),
+            // The whole state is saved atomically, so one SeqId serves for all rows.
+            seq_id: self.seq_id,
+            embedding: self.values.get(id)?.clone().map(Into::into),
+            document: None,
+            uri: None,
+            metadata: Metadata::new(),
+        })
     }
 
     fn file(directory: &Path) -> PathBuf {

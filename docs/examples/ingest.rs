@@ -68,6 +68,7 @@ fn run(
         println!("indexed {} records, through SeqId {last}", indexer.status().delivered);
     }
 
+    // This frees their space, but a consumer that is added later can no longer receive these records.
     ingest.purge_log("packages")?;
     println!("{} records remain after the purge", ingest.collection("packages").read(..)?.count());
     Ok(ingest.close()?)

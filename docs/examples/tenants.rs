@@ -1,21 +1,24 @@
 //! An async service with a collection for each tenant, and one indexer for all of them. Needs the `async` feature.
 //!
-//! Tenants appear by writing. The indexer finds them, retries for each on its own while the search index is down,
-//! and purges what it has indexed. A tenant that writes faster than it can be indexed has to wait. A tenant is deleted
+//! Tenants appear by writing. The indexer finds them, and retries for each on its own while the search index is down.
+//! A tenant that writes faster than it can be indexed has to wait. A tenant is deleted
 //! through the log, so that no callback can write its documents back. The same code works with an `Ingest` that is
 //! connected to the service or to PostgreSQL.
+//!
+//! The log keeps all records, so that another index can be built from it. `SubscribeOptions::purge` would give that up
+//! to free their space.
 //!
 //! ```sh
 //! cargo run --example tenants
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, LogRecord, OperationRecord, Subscriptions};
-use stratalog::{Start, StreamId, StreamName, SubscribeOptions, Uuid};
+use stratalog::ingest::{Ingest, LogRecord, OperationRecord, Row, Subscriptions, materialize};
+use stratalog::{Start, StreamId, StreamName, Uuid};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -83,9 +86,8 @@ struct Service {
 impl Service {
     fn start(ingest: Ingest, index: Arc<SearchIndex>) -> Result<Self> {
         let runtime = Handle::current();
-        let options = SubscribeOptions::new().start(Start::cursor(CURSOR)).purge(true);
         // Callbacks run on the log's own threads, where they may block. Returning acknowledges the records.
-        let indexer = ingest.subscribe_all(options, move |tenant, entries| {
+        let indexer = ingest.subscribe_all(Start::cursor(CURSOR), move |tenant, entries| {
             runtime.block_on(async { timeout(INDEX_TIMEOUT, index.apply(tenant, entries)).await? })
         })?;
         Ok(Service { ingest, indexer: Arc::new(indexer) })
@@ -144,7 +146,7 @@ impl Service {
 /// Stands in for the async client of a search engine.
 #[derive(Default)]
 struct SearchIndex {
-    tenants: Mutex<BTreeMap<StreamId, BTreeMap<String, OperationRecord>>>,
+    tenants: Mutex<BTreeMap<StreamId, BTreeMap<String, Row>>>,
     is_down: AtomicBool,
 }
 
@@ -155,18 +157,18 @@ impl SearchIndex {
             return Err("the search index is down".into());
         }
         let mut tenants = self.tenants.lock().await;
-        // A batch may be delivered again, which both operations tolerate.
-        for entry in entries {
-            if entry.record.id() == TENANT_DELETED {
-                tenants.remove(&tenant.id());
-            } else {
-                // The index keeps a copy, because an entry would keep its whole segment on the disk.
-                tenants
-                    .entry(tenant.id())
-                    .or_default()
-                    .insert(entry.record.id().to_owned(), entry.to_record());
-            }
+        if entries.last().is_some_and(|last| last.record.id() == TENANT_DELETED) {
+            tenants.remove(&tenant.id());
+            return Ok(());
         }
+        // Each row keeps its SeqId, so a batch that is delivered again does no harm.
+        let rows = tenants.entry(tenant.id()).or_default();
+        let ids: BTreeSet<_> = entries.iter().map(|entry| entry.record.id()).collect();
+        let changes = materialize(entries, ids.into_iter().filter_map(|id| rows.get(id).cloned()))?;
+        for id in changes.deletes {
+            rows.remove(&id);
+        }
+        rows.extend(changes.upserts.into_iter().map(|row| (row.id.clone(), row)));
         Ok(())
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Producers only append to a collection. The subscription applies their records to an HNSW graph in memory.
 //! From time to time it saves the graph and advances its cursor, which lets the log purge those records.
-//! After a crash, it loads the saved graph and subscribes from the next record.
+//! After a crash, it loads the saved graph and subscribes from the next record. The saved graph is then the only copy of
+//! the purged records, so leave out the purge if you may want to build another index.
 //!
 //! The example indexes 1,000 Debian packages and searches for similar ones. Give it a directory, kill it at
 //! any time and run it again: it resumes, and prints the same answers. USearch needs a C++ compiler.
@@ -12,14 +13,14 @@
 //! cargo run -p stratalog-examples --features vectors --bin vector_index [DIRECTORY]
 //! ```
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{Embedding, Ingest, LogRecord, Operation, parse_line};
+use stratalog::ingest::{Embedding, Ingest, LogRecord, Metadata, Row, materialize, parse_line};
 use stratalog::storage::{Access, DiskStorage, Storage};
 use stratalog::{PermanentError, SeqId, Start, Subscription};
 use usearch::{IndexOptions, MetricKind, ScalarKind};
@@ -89,9 +90,7 @@ impl VectorIndex {
         let source = collection.clone();
         let subscription = collection.subscribe(start, move |records| {
             let mut state = shared.lock();
-            for record in records {
-                state.apply(record)?;
-            }
+            state.apply(records)?;
             unsaved += records.len() as u64;
             if unsaved >= save_every {
                 // The order matters: the saved index must not end up behind the cursor.
@@ -120,8 +119,9 @@ impl VectorIndex {
 }
 
 struct State {
-    /// USearch identifies vectors by number. Each one's key is the log offset of the record that wrote it.
+    /// USearch identifies vectors by number. Each one's key is the SeqId of its row.
     graph: usearch::Index,
+    /// The key of each row. A row without an embedding is not in the graph.
     keys: HashMap<String, u64>,
     ids: HashMap<u64, String>,
     /// The last record that the graph reflects.
@@ -129,36 +129,52 @@ struct State {
 }
 
 impl State {
-    fn apply(&mut self, entry: &LogRecord) -> Result<()> {
-        // If the callback fails, for example to save the index, it receives the whole batch again.
-        if entry.seq_id <= self.applied {
-            return Ok(());
-        }
-        let id = entry.record.id();
-        let key = entry.log_offset.0;
-        // As in Chroma, adding an existing ID or updating a missing one does nothing.
-        match (entry.record.operation(), self.keys.contains_key(id), entry.record.embedding()) {
-            (Operation::Delete, ..) => self.remove(id)?,
-            (Operation::Add, false, Some(embedding))
-            | (Operation::Update, true, Some(embedding))
-            | (Operation::Upsert, _, Some(embedding)) => {
-                let vector: Vec<f32> = embedding.f32s().into_iter().flatten().collect();
-                if vector.len() != self.graph.dimensions() {
-                    // Retrying cannot help, so stop. `SubscribeOptions::dead_letter` could skip the record.
-                    let message = format!("{id}: expected {} floats", self.graph.dimensions());
-                    return Err(PermanentError::new(message).into());
-                }
-                self.remove(id)?;
-                if self.graph.size() == self.graph.capacity() {
-                    self.graph.reserve(2 * self.graph.size() + 64)?;
-                }
-                self.graph.add(key, &vector)?;
-                self.keys.insert(id.to_owned(), key);
-                self.ids.insert(key, id.to_owned());
+    /// Applies a batch. If the callback fails, for example to save the index, this receives the same batch again.
+    fn apply(&mut self, records: &[LogRecord]) -> Result<()> {
+        let dimensions = self.graph.dimensions();
+        for LogRecord { record, .. } in records {
+            if record.embedding().is_some_and(|embedding| embedding.dimensions() != dimensions) {
+                // Retrying cannot help, so stop. `SubscribeOptions::dead_letter` could skip the record.
+                return Err(PermanentError::new(format!("{}: expected {dimensions} floats", record.id())).into());
             }
-            _ => {}
         }
-        self.applied = entry.seq_id;
+        let mut stored = Vec::new();
+        for id in records.iter().map(|entry| entry.record.id()).collect::<HashSet<_>>() {
+            stored.extend(self.row(id)?);
+        }
+        let changes = materialize(records, stored)?;
+        changes.deletes.iter().try_for_each(|id| self.remove(id))?;
+        changes.upserts.into_iter().try_for_each(|row| self.upsert(row))?;
+        self.applied = records.last().map_or(self.applied, |last| last.seq_id);
+        Ok(())
+    }
+
+    /// Returns a row with the fields that this index keeps.
+    fn row(&self, id: &str) -> Result<Option<Row>> {
+        let Some(&key) = self.keys.get(id) else { return Ok(None) };
+        let mut vector = vec![0.0_f32; self.graph.dimensions()];
+        let has_vector = self.graph.get(key, &mut vector)? > 0;
+        Ok(Some(Row {
+            id: id.to_owned(),
+            seq_id: SeqId(key),
+            embedding: has_vector.then_some(Embedding::F32(vector)),
+            document: None,
+            uri: None,
+            metadata: Metadata::new(),
+        }))
+    }
+
+    fn upsert(&mut self, Row { id, seq_id: SeqId(key), embedding, .. }: Row) -> Result<()> {
+        // The old row is removed afterwards, so that a retry still finds it if this fails.
+        if let Some(embedding) = embedding {
+            if self.graph.size() == self.graph.capacity() {
+                self.graph.reserve(2 * self.graph.size() + 64)?;
+            }
+            self.graph.add(key, &embedding.to_vec())?;
+        }
+        self.remove(&id)?;
+        self.keys.insert(id.clone(), key);
+        self.ids.insert(key, id);
         Ok(())
     }
 

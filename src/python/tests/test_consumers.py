@@ -361,3 +361,29 @@ def test_wait_without_a_timeout_ends_with_the_deadline(tmp_path: Path) -> None:
         indexer.wait_for("notes", last)
     with ingest, pytest.raises(errors.UnreachableError):
         indexer.wait_for("notes", last)
+
+
+def test_new_cursor_after_purged_records_is_logged_once(
+    ingest: Ingest, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name, purged in [("a", 3), ("b", 2)]:
+        seq_ids = ingest.collection(name).append([{"id": str(n)} for n in range(3)])
+        ingest.collection(name).purge(seq_ids[purged - 1])
+    for _ in range(2):
+        ingest.subscribe_all(lambda collection, records: None, "all").unsubscribe()
+        ingest.collection("b").subscribe(lambda records: None, "one").unsubscribe()
+    first, second = caplog.messages
+    assert 'cursor "all" starts after 5 purged records of 2 collections' in first
+    assert 'cursor "one" starts after 2 purged records of stream "b"' in second
+
+
+def test_infinite_wait_outlasts_any_number_of_failures(ingest: Ingest) -> None:
+    failures = iter(range(50))
+
+    def consume(collection: object, records: Records) -> None:
+        if next(failures, None) is not None:
+            raise ConnectionError("the store is down")
+
+    with ingest.subscribe_all(consume, "indexer", max_backoff=0.01) as indexer:
+        [seq_id] = ingest.collection("notes").append([{"id": "a"}])
+        indexer.wait_for("notes", seq_id, timeout=float("inf"))

@@ -25,6 +25,8 @@ EXAMPLE_ADDRESS = "127.0.0.1:50051"
 def test_markdown_examples(page: str, tmp_path: Path) -> None:
     """Run a page's code blocks as one script in an empty directory, with a service if they need one."""
     script = "\n".join(CODE_BLOCK.findall((ROOT / page).read_text()))
+    if "qdrant_client" in script:
+        pytest.importorskip("qdrant_client")
     with ExitStack() as stack:
         if EXAMPLE_ADDRESS in script:
             url = stack.enter_context(service(tmp_path / "service"))
@@ -32,7 +34,7 @@ def test_markdown_examples(page: str, tmp_path: Path) -> None:
         subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=600)
 
 
-@pytest.mark.parametrize("module", [stratalog, stratalog.ingest, stratalog.log])
+@pytest.mark.parametrize("module", [stratalog, stratalog.ingest, stratalog.log, stratalog.rows])
 def test_docstring_examples(module: ModuleType) -> None:
     results = doctest.testmod(module)
     assert results.attempted > 0 and results.failed == 0

@@ -89,7 +89,7 @@
 //! |---|---|
 //! | `ERROR` | Failed commits, failed syncs, background errors and stopped subscriptions |
 //! | `WARN` | Crash recovery, truncated tails, corrupt checkpoints, and retention passing a cursor |
-//! | `WARN` | The failures of a subscription |
+//! | `WARN` | The failures of a subscription, and a consumer's new cursor that starts after purged records |
 //! | `INFO` | Deletions |
 //! | `DEBUG` | Clean opens, segment rolls, checkpoints, compactions, purges and retention |
 //!

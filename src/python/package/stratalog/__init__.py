@@ -18,11 +18,13 @@ from .errors import Error, PermanentError
 from .ingest import Collection, CollectionProgress, Ingest, Subscription, Subscriptions, SubscriptionStatus
 from .log import Log, Stream
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
+from .rows import Changes, Row, materialize
 
 connect = Ingest.connect
 
 __all__ = [
     "BatchIterator",
+    "Changes",
     "Collection",
     "CollectionProgress",
     "Cursor",
@@ -38,6 +40,7 @@ __all__ = [
     "Record",
     "Records",
     "Retention",
+    "Row",
     "SparseVector",
     "Start",
     "Stream",
@@ -49,6 +52,7 @@ __all__ = [
     "Subscriptions",
     "__version__",
     "connect",
+    "materialize",
     "repair",
     "restore",
     "verify",

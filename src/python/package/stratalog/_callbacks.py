@@ -54,6 +54,12 @@ def report_overlap(subscription: str, collection: str, error: str) -> None:
         logger.warning("subscription %s to collection %s was overtaken: %s", subscription, collection, error)
 
 
+def report_late_start(subscription: str, collection: str, reason: str) -> None:
+    """Log that a new cursor starts after purged records. The reason names the collections or counts them."""
+    if not is_thread_abandoned():
+        logger.warning("subscription %s has missed records: %s", subscription, reason)
+
+
 def report_stop(subscription: str, collection: str, error: str) -> None:
     """Log that an error has stopped a subscription."""
     if not is_thread_abandoned():

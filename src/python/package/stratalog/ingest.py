@@ -33,6 +33,8 @@ from .records import Metadata, Operation, OperationRecord
 
 _MAX_AWAITED_ATTEMPTS = 10
 """The number of consecutive failures that ends a wait without a timeout."""
+_MAX_TIMEOUT = 100 * 365 * 24 * 3600
+"""The number of seconds that stands for ``math.inf``. Unlike ``None``, it outlasts any number of failures."""
 
 
 class ClientOptions(CommonOptions, total=False):
@@ -117,7 +119,8 @@ class Subscription(_Subscriber):
     def wait_for(self, seq_id: int, timeout: float | None = None) -> None:
         """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
 
-        This also waits for the subscription's cursor.
+        This also waits for the subscription's cursor. To wait through any number of failures, pass ``math.inf``
+        as the timeout.
 
         Raises:
             TimedOutError: ``timeout`` seconds have passed first.
@@ -525,7 +528,7 @@ def _wait(store: _native.Store, wait: Callable[[float | None], None], timeout: f
     """Implement ``wait_for`` with ``wait``, which waits for the given number of seconds."""
     if store.is_remote():
         # Signals can interrupt a remote call, and short waits would abandon each request to a slow server.
-        return wait(None if timeout == math.inf else timeout)
+        return wait(None if timeout is None else min(timeout, _MAX_TIMEOUT))
     remaining = math.inf if timeout is None else timeout
     deadline = time.monotonic() + remaining
     max_attempts = None

@@ -28,7 +28,8 @@ pub enum Start {
     /// Starts after the given SeqId.
     After(SeqId),
     /// Starts after the named durable cursor. A missing cursor is created at the stream's purge point, and
-    /// from then on protects later records from being purged.
+    /// from then on protects later records from being purged. If records have already been purged, the consumer logs a
+    /// warning with their number.
     ///
     /// A subscription [advances the cursor](SubscribeOptions::advance_cursor) past what its callback consumes.
     /// A [`Pull`](crate::Pull) cannot tell when a batch has been processed, so its owner

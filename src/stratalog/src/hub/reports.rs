@@ -78,6 +78,8 @@ pub enum Incident {
     LogFailure,
     /// Someone else has advanced the cursor, which is not a failure.
     Overlap,
+    /// A new cursor starts after records that have been purged, which is not a failure.
+    LateStart,
     /// An error has stopped the subscription.
     Stop,
 }
@@ -91,6 +93,7 @@ pub(crate) struct Reporter {
     callback_failures: ReportLimit,
     log_failures: ReportLimit,
     overlaps: ReportLimit,
+    late_starts: ReportLimit,
     stops: ReportLimit,
     hook: Option<ReportHook>,
 }
@@ -109,23 +112,47 @@ impl Reporter {
         self.report(Incident::Overlap, id, stream, &message);
     }
 
+    /// Reports that the new `cursor` starts after `records` purged records, if there are any, in `streams` streams.
+    pub(crate) fn report_late_start(&self, id: &SubscriptionId, stream: &StreamName, cursor: &str, records: u64, streams: usize) {
+        if records == 0 {
+            return;
+        }
+        let records = if records == 1 { "1 purged record".to_owned() } else { format!("{records} purged records") };
+        let place = match streams {
+            _ if stream.id() != StreamId::ALL => format!("stream {stream}"),
+            1 => "1 collection".to_owned(),
+            _ => format!("{streams} collections"),
+        };
+        let message = format!(
+            "the new cursor {cursor:?} starts after {records} of {place}, which its consumer will never receive; if \
+             it builds an index, load the missing data from another source"
+        );
+        self.report(Incident::LateStart, id, stream, &message);
+    }
+
     /// Counts an incident, and logs it if the limit allows. The caller must not hold a lock.
     pub(crate) fn report(&self, incident: Incident, id: &SubscriptionId, stream: &StreamName, error: &str) {
         let (limit, count): (_, fn(u64)) = match incident {
             Incident::CallbackFailure => (&self.callback_failures, telemetry::subscription_failures),
             Incident::LogFailure => (&self.log_failures, telemetry::subscription_failures),
             Incident::Overlap => (&self.overlaps, drop),
+            Incident::LateStart => (&self.late_starts, drop),
             Incident::Stop => (&self.stops, telemetry::subscription_stops),
         };
         count(1);
         let Some(omissions) = limit.admit(stream.id()) else { return };
         let error = format!("{error}{omissions}");
-        if incident == Incident::Stop {
-            event!(ERROR, "a subscription has stopped", subscription = id, stream = stream, error = error);
-        } else if incident == Incident::Overlap {
-            event!(WARN, "a subscription was overtaken", subscription = id, stream = stream, error = error);
-        } else {
-            event!(WARN, "a subscription has failed", subscription = id, stream = stream, error = error);
+        match incident {
+            Incident::CallbackFailure | Incident::LogFailure => {
+                event!(WARN, "a subscription has failed", subscription = id, stream = stream, error = error);
+            }
+            Incident::Overlap => {
+                event!(WARN, "a subscription was overtaken", subscription = id, stream = stream, error = error);
+            }
+            Incident::LateStart => event!(WARN, "a subscription has missed records", subscription = id, reason = error),
+            Incident::Stop => {
+                event!(ERROR, "a subscription has stopped", subscription = id, stream = stream, error = error);
+            }
         }
         if let Some(hook) = self.hook {
             hook(incident, id, stream, &error);
@@ -147,6 +174,10 @@ impl PullReporter {
 
     pub(super) fn report_outage(&self, error: &str) {
         self.reporter.report(Incident::LogFailure, &self.id, &self.stream, error);
+    }
+
+    pub(super) fn report_late_start(&self, cursor: &str, records: u64) {
+        self.reporter.report_late_start(&self.id, &self.stream, cursor, records, 1);
     }
 
     pub(super) fn report_overlap(&self, cursor: &str) {

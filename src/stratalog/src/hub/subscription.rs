@@ -526,6 +526,11 @@ impl Subscription {
         }
     }
 
+    /// Reports if the subscription has created its cursor after purged records.
+    pub(super) fn report_late_start(&self, cursor: &str, records: u64) {
+        self.reporter.report_late_start(&self.id, &self.name, cursor, records, 1);
+    }
+
     /// Reports that the backend cannot learn of new records.
     pub(super) fn report_outage(&self, error: &str) {
         self.reporter.report(Incident::LogFailure, &self.id, &self.name, error);

@@ -1,7 +1,8 @@
 //! The ingest API for a vector database, modeled on Chroma's.
 //!
 //! [`Ingest`] is the entry point. It implements [`Producer`] and [`Consumer`] on a local log, the log service or
-//! PostgreSQL. Each [`Collection`] is stored as one stream.
+//! PostgreSQL. Each [`Collection`] is stored as one stream. A consumer passes each batch to [`materialize()`], which
+//! returns the rows to write to its index and the IDs to delete.
 //!
 //! An [`OperationRecord`] describes one change to a collection. [`OperationRecord::encode_into`] serializes
 //! it, and [`RecordView::decode`] validates the bytes and reads them in place. With the `json` feature,
@@ -35,6 +36,7 @@ mod cursor;
 mod handle;
 #[cfg(feature = "json")]
 pub(crate) mod json;
+mod materialize;
 mod operations;
 mod options;
 mod pending;
@@ -48,6 +50,7 @@ pub use cursor::CollectionCursor;
 pub use handle::Ingest;
 #[cfg(feature = "json")]
 pub use json::{Envelope, JsonError, JsonLine, parse_line, write_line};
+pub use materialize::{Changes, Row, materialize};
 pub use operations::Operations;
 pub use options::IngestOptions;
 pub use pending::PendingAppend;

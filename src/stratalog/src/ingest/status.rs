@@ -48,6 +48,13 @@ impl CollectionStatus {
         CollectionStatus { last_seq_id: seq_id, log_offsets, ..CollectionStatus::new(seq_id) }
     }
 
+    /// Returns the number of records that have been purged since the collection was last deleted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn purged_records(&self) -> u64 {
+        self.log_offsets.start.previous().0.saturating_sub(self.last_deleted.0)
+    }
+
     /// Returns whether `other` reflects a write that this status does not.
     #[doc(hidden)]
     #[must_use]

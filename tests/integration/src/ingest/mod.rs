@@ -5,5 +5,6 @@ mod conformance;
 mod crash;
 mod faulty_backends;
 mod local;
+mod materialize;
 mod records;
 mod spelling;

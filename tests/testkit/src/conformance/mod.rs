@@ -348,6 +348,7 @@ cases! { $
         purge_log_without_cursors_drops_nothing
         purge_log_stops_at_slowest_cursor
         cursor_blocks_purge
+        new_cursor_reports_purged_records_once
         subscriptions_purge_quiet_collections
         subscription_purges_once_a_slower_cursor_has_moved
         subscription_purges_what_was_consumed_before_it_started

@@ -14,6 +14,7 @@ use stratalog::{Cursor, Error, LogOffset, SeqId, StreamId, StreamName};
 use super::Args;
 use super::consumer_file::LastRecord;
 use crate::error::{CliError, Exit};
+use crate::formatting::quantity;
 use crate::reader::Start;
 use crate::{collection, output};
 
@@ -27,6 +28,10 @@ pub(super) fn load_cursor(
     collection::check_not_chromas(log, &stream.into(), name)?;
     let (seq_id, log_offset) = purge_point(status);
     let stored = log.collection(stream).cursors()?.into_iter().find(|cursor| cursor.name == name);
+    if stored.is_none() && status.purged_records() > 0 {
+        let records = quantity(status.purged_records(), "purged record");
+        output::note(format_args!("the new cursor {name:?} starts after {records}, which it will never receive"));
+    }
     Ok(stored.unwrap_or_else(|| Cursor::new(stream, name, seq_id, log_offset)))
 }
 

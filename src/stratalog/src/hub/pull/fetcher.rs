@@ -48,12 +48,13 @@ impl Fetcher {
         let stream = name.id();
         state.check_open()?;
         let incarnation = Incarnation::current(state.feed.as_ref(), stream);
-        // The end is not validated, because only a subscription rejects an empty range.
-        let (start, lease) = state
-            .prepare_start(stream, &options.start, None, allow_unsynced)
-            .map_err(|error| error.named(name))?;
         let key = state.next_key();
         let reporter = Arc::new(PullReporter::new(key, name.clone(), options.on_report));
+        let report = |cursor: &str, purged| reporter.report_late_start(cursor, purged);
+        // The end is not validated, because only a subscription rejects an empty range.
+        let (start, lease) = state
+            .prepare_start(stream, &options.start, None, allow_unsynced, report)
+            .map_err(|error| error.named(name))?;
         let cursor = match (&options.start, lease.as_deref()) {
             (Start::Cursor(cursor), Some(&generation)) => Some(PullCursor::new(
                 state.clone(),

@@ -69,6 +69,11 @@ impl<'a> ClaimedCursor<'a> {
 
     /// Claims the cursor as it is now, creating it at the purge point if necessary.
     pub(crate) fn open(&self) -> Result<(Cursor, Lease)> {
+        self.open_with(|_| {})
+    }
+
+    /// Like [`open`](Self::open), but calls `on_creation` if the cursor did not exist.
+    pub(crate) fn open_with(&self, on_creation: impl FnOnce(&Cursor)) -> Result<(Cursor, Lease)> {
         let Self { store, stream, name } = *self;
         check_cursor_name(name)?;
         self.settle()?;
@@ -83,7 +88,7 @@ impl<'a> ClaimedCursor<'a> {
                         Err(
                             Error::Purged { .. } | Error::CursorDirection { .. } | Error::CursorReset { .. },
                         ) => continue,
-                        result => self.existing(result?)?,
+                        result => self.existing(result?).inspect(on_creation)?,
                     }
                 }
             };

@@ -1,0 +1,145 @@
+"""Feeds every collection of a log into a table in LanceDB.
+
+    pip install stratalog lancedb
+    python docs/examples/feed_lancedb.py my-log my-lancedb tests/data/debian-packages-minilm-1000.jsonl.gz
+
+With a sample, it loads that and searches it. Otherwise it runs until it is stopped. Run one process at a time.
+docs/guide/vector-database.md explains the program.
+"""
+
+import argparse
+import gzip
+import json
+import math
+import signal
+import time
+import uuid
+from contextlib import suppress
+from datetime import timedelta
+from functools import cache
+
+import lancedb
+import numpy as np
+import pyarrow as pa
+import stratalog
+from stratalog import PermanentError, Row
+
+CURSOR = "lancedb"
+DEAD_LETTERS = "dead-letters"
+DIMENSIONS = 384
+TIMEOUT_SECONDS = 30
+TIMEOUT = timedelta(seconds=TIMEOUT_SECONDS)
+WRITERS = 1  # Concurrent writes to a table conflict with each other.
+WRITES_PER_OPTIMIZE = 32
+
+SCHEMA = pa.schema(
+    {
+        "key": pa.string(),
+        "collection": pa.string(),
+        "id": pa.string(),
+        "seq_id": pa.int64(),
+        "embedding": pa.list_(pa.float32(), DIMENSIONS),
+        "document": pa.string(),
+        "uri": pa.string(),
+        "metadata": pa.string(),
+    }
+)
+
+
+def open_store(directory):
+    # After a failed write, the next read must still see the newest version.
+    return lancedb.connect(directory, read_consistency_interval=timedelta(0))
+
+
+@cache
+def open_items(database):
+    table = database.create_table("items", schema=SCHEMA, exist_ok=True)
+    if not table.list_indices():
+        table.create_scalar_index("key")
+    return table
+
+
+def key(collection, id):
+    """Return the key of a row. A filter has no parameters, so the key must need no escaping."""
+    return str(uuid.uuid5(uuid.NAMESPACE_OID, json.dumps([collection, id])))
+
+
+def has_id(collection, ids):
+    return "key in ({})".format(", ".join(f"'{key(collection, id)}'" for id in ids))
+
+
+def to_item(collection, row):
+    metadata = json.dumps(row.metadata, default=vars)  # `vars` converts a SparseVector.
+    embedding = None if row.embedding is None else np.asarray(row.embedding, np.float32)
+    fields = row._replace(embedding=embedding, metadata=metadata)._asdict()
+    return fields | {"key": key(collection, row.id), "collection": collection}
+
+
+def check(record):
+    """Reject a record that LanceDB can never accept, whichever batch it arrives in."""
+    vector = record.embedding
+    if vector is not None and (len(vector) != DIMENSIONS or not np.isfinite(vector).all()):
+        raise PermanentError(f"the embedding must have {DIMENSIONS} finite numbers")
+
+
+def apply(database, collection, records):
+    table = open_items(database)
+    query = table.search().where(has_id(collection, set(records.ids))).select(list(Row._fields)).limit(None)
+    stored = [Row(**item | {"metadata": json.loads(item["metadata"])}) for item in query.to_list(timeout=TIMEOUT)]
+    upserts, deletes = stratalog.materialize(records, stored)
+    if upserts or deletes:
+        merge = table.merge_insert("key").when_matched_update_all().when_not_matched_insert_all()
+        if deletes:
+            merge = merge.when_not_matched_by_source_delete(has_id(collection, deletes))
+        merge.execute(pa.Table.from_pylist([to_item(collection, row) for row in upserts], SCHEMA), timeout=TIMEOUT)
+        # Each write adds files, which slow down reads until they are merged and indexed.
+        if table.version % WRITES_PER_OPTIMIZE == 0:
+            table.optimize(cleanup_older_than=timedelta(minutes=1))
+
+
+def search(database, collection, vector):
+    tenant = "collection = '{}'".format(collection.replace("'", "''"))
+    query = open_items(database).search(vector).distance_type("cosine").where(tenant).limit(3)
+    return [item["id"] for item in query.to_list(timeout=TIMEOUT)]
+
+
+def subscribe(ingest, database):
+    def consume(collection, records):
+        if collection != DEAD_LETTERS:
+            for record in records:
+                check(record)
+            apply(database, str(collection), records)
+
+    def dead_letter(collection, record, error):
+        letter = {"id": f"{CURSOR}/{collection}/{record.seq_id}", "document": error[:1000]}
+        ingest.collection(DEAD_LETTERS).append([letter])
+
+    # Only a PermanentError makes a dead letter. Any other error is retried for as long as it takes.
+    return ingest.subscribe_all(consume, CURSOR, dead_letter=dead_letter, linger=0.2)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("log", help="a directory, or the URL of the log service")
+    parser.add_argument("store", help="a directory")
+    parser.add_argument("sample", nargs="?", help="a gzipped JSON Lines file")
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    database = open_store(args.store)
+    if "://" in args.log:
+        ingest = stratalog.connect(args.log, deadline=None, max_callback_threads=WRITERS)
+    else:
+        ingest = stratalog.Ingest.open(args.log, max_callback_threads=WRITERS)
+
+    with ingest, subscribe(ingest, database) as consumer, suppress(KeyboardInterrupt):
+        while not args.sample:
+            time.sleep(1)
+        with gzip.open(args.sample) as lines:
+            records = [json.loads(line) for line in lines]
+        seq_ids = ingest.collection("packages").append(records)
+        consumer.wait_for("packages", seq_ids[-1], timeout=math.inf)
+        print(records[0]["id"], "is similar to", search(database, "packages", records[0]["embedding"]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,144 @@
+"""Feeds every collection of a log into a table in PostgreSQL, with an HNSW index from pgvector 0.8 or newer.
+
+    pip install stratalog pgvector 'psycopg[binary,pool]'
+    python docs/examples/feed_pgvector.py my-log postgres://localhost/postgres \\
+        tests/data/debian-packages-minilm-1000.jsonl.gz
+
+With a sample, it loads that and searches it. Otherwise it runs until it is stopped. Run one process at a time.
+docs/guide/vector-database.md explains the program.
+"""
+
+import argparse
+import gzip
+import json
+import math
+import signal
+import time
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+import psycopg
+import stratalog
+from pgvector import Vector
+from pgvector.psycopg import register_vector
+from psycopg_pool import ConnectionPool
+from stratalog import PermanentError, Row
+
+CURSOR = "pgvector"
+DEAD_LETTERS = "dead-letters"
+DIMENSIONS = 384
+TIMEOUT_SECONDS = 30
+CONNECTIONS = 4
+
+SCHEMA = f"""
+    select pg_advisory_xact_lock(hashtext('items'));
+    create extension if not exists vector;
+    create table if not exists items (
+        collection text, id text, seq_id bigint not null, embedding vector({DIMENSIONS}),
+        document text, uri text, metadata jsonb not null, primary key (collection, id));
+    create index if not exists items_embedding on items using hnsw (embedding vector_cosine_ops)"""
+SELECT = "select id, seq_id, embedding, document, uri, metadata from items where collection = %s and id = any(%s)"
+DELETE = "delete from items where collection = %s and id = any(%s)"
+UPSERT = """
+    insert into items values (%s, %s, %s, %s, %s, %s, %s) on conflict (collection, id) do update
+    set seq_id = excluded.seq_id, embedding = excluded.embedding, document = excluded.document,
+        uri = excluded.uri, metadata = excluded.metadata"""
+
+to_json = partial(json.dumps, allow_nan=False, default=vars)  # `vars` converts a SparseVector.
+
+
+def open_store(url):
+    def configure(connection):
+        connection.execute(f"set statement_timeout = '{TIMEOUT_SECONDS}s'")
+        connection.execute(f"set idle_in_transaction_session_timeout = '{TIMEOUT_SECONDS}s'")
+        connection.execute("set hnsw.iterative_scan = strict_order")  # All collections share the index.
+        if connection.execute("select to_regclass('items')").fetchone() == (None,):
+            connection.execute(SCHEMA)
+        register_vector(connection)
+        connection.commit()
+
+    # These limits end a call to a server that has disappeared from the network.
+    limits = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000}
+    return ConnectionPool(
+        url, min_size=CONNECTIONS, kwargs=limits, configure=configure, timeout=5, reconnect_timeout=5, open=True
+    )
+
+
+def check(record):
+    """Reject a record that PostgreSQL can never accept, whichever batch it arrives in."""
+    vector = record.embedding
+    if vector is not None and (len(vector) != DIMENSIONS or not np.isfinite(vector).all()):
+        raise PermanentError(f"the embedding must have {DIMENSIONS} finite numbers")
+    if len(record.id.encode()) > 2000:
+        raise PermanentError("the ID is too long for the primary key")
+    try:
+        text = to_json([record.id, record.document, record.uri, record.metadata])
+    except ValueError as error:
+        raise PermanentError("the metadata must not contain NaN or infinity") from error
+    if r"\u0000" in text.replace(r"\\", ""):
+        raise PermanentError("text must not contain NUL")
+
+
+def apply(pool, collection, records):
+    try:
+        with pool.connection() as connection, connection.cursor(binary=True) as cursor:
+            # An attempt that has timed out or was killed may still be committing, so wait for that.
+            cursor.execute("select pg_advisory_xact_lock(hashtext('items'), hashtext(%s))", [collection])
+            # A prepared statement could keep a plan from when the table was small, and scan it.
+            stored = [Row(*row) for row in cursor.execute(SELECT, [collection, records.ids], prepare=False)]
+            upserts, deletes = stratalog.materialize(records, stored)
+            cursor.execute(DELETE, [collection, deletes], prepare=False)
+            rows = [row._replace(metadata=to_json(row.metadata)) for row in upserts]
+            cursor.executemany(UPSERT, [(collection, *row) for row in rows])
+    except psycopg.DataError as error:
+        raise PermanentError(str(error)) from error
+
+
+def search(pool, collection, vector):
+    query = """select id from items where collection = %s and embedding is not null
+        order by embedding <=> %s limit 3"""
+    with pool.connection() as connection:
+        return [id for (id,) in connection.execute(query, [collection, Vector(vector)])]
+
+
+def subscribe(ingest, pool):
+    def consume(collection, records):
+        if collection != DEAD_LETTERS:
+            for record in records:
+                check(record)
+            apply(pool, str(collection), records)
+
+    def dead_letter(collection, record, error):
+        letter = {"id": f"{CURSOR}/{collection}/{record.seq_id}", "document": error[:1000]}
+        ingest.collection(DEAD_LETTERS).append([letter])
+
+    # Only a PermanentError makes a dead letter. Any other error is retried for as long as it takes.
+    return ingest.subscribe_all(consume, CURSOR, dead_letter=dead_letter, max_batch_records=256)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("log", help="a directory, or the URL of the log service")
+    parser.add_argument("store", help="the URL of PostgreSQL")
+    parser.add_argument("sample", nargs="?", help="a gzipped JSON Lines file")
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    pool = open_store(args.store)
+    if "://" in args.log:
+        ingest = stratalog.connect(args.log, deadline=None, max_callback_threads=CONNECTIONS)
+    else:
+        ingest = stratalog.Ingest.open(args.log, max_callback_threads=CONNECTIONS)
+
+    with pool, ingest, subscribe(ingest, pool) as consumer, suppress(KeyboardInterrupt):
+        while not args.sample:
+            time.sleep(1)
+        with gzip.open(args.sample) as lines:
+            records = [json.loads(line) for line in lines]
+        seq_ids = ingest.collection("packages").append(records)
+        consumer.wait_for("packages", seq_ids[-1], timeout=math.inf)
+        print(records[0]["id"], "is similar to", search(pool, "packages", records[0]["embedding"]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,142 @@
+"""Turns a batch of operations into the rows that a store has to write and delete."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from numbers import Integral
+from typing import Any, NamedTuple
+
+from ._native import LogRecord
+from .errors import InvalidArgumentError
+
+
+class Row(NamedTuple):
+    """The complete state of one ID in the store that a consumer feeds. See ``materialize``.
+
+    No field has a default, so that the code that reads a row from the store cannot leave one out. Pass a row
+    to a SQL driver as the tuple that it is, or call ``_asdict`` for a client that takes dicts.
+    """
+
+    id: str
+    seq_id: int
+    """The SeqId of the last record that was applied to the row. Store it with the row, as a 64-bit integer."""
+    embedding: Any
+    """A record's one-dimensional NumPy array, the stored row's value as it was passed, or ``None``."""
+    document: str | None
+    uri: str | None
+    metadata: dict[str, Any]
+    """The metadata, which may be empty. No record adds a value of ``None`` to it."""
+
+
+class Changes(NamedTuple):
+    """What a store has to do for one batch. No ID occurs twice, so it can do so in any order."""
+
+    upserts: list[Row]
+    """The rows to insert, or to replace completely, sorted by ID."""
+    deletes: list[str]
+    """The sorted IDs of the stored rows to delete."""
+
+
+def materialize(records: Iterable[LogRecord], stored: Iterable[Row]) -> Changes:
+    """Apply a batch of one collection to the stored rows of its IDs, and return what has to change in the store.
+
+    This does no I/O, and modifies neither argument. The operations have the same effects as in Chroma 1.5.9:
+
+    * ``add`` inserts a missing ID, and leaves an existing one alone.
+    * ``update`` replaces the fields that the record has, and ignores a missing ID. Metadata is merged by key,
+      and ``None`` removes its key.
+    * ``upsert`` inserts a missing ID, and updates an existing one.
+    * ``delete`` removes the ID.
+
+    Chroma's ``backfill_fn`` changes no row. A record without an embedding can insert a row, which then has none
+    until a later record provides it. Store such a row too, because later operations depend on whether it exists.
+
+    Delivery is at least once, so a record is skipped if its row has the same or a later ``seq_id``. The store
+    then ends up correct after any number of crashes, provided that it writes each row atomically, that its writes
+    are visible and durable before the batch is acknowledged, and that only one consumer at a time writes the
+    collection's rows. While records are delivered again, a row can briefly show an older state, even if it has
+    been deleted.
+
+    >>> from stratalog import Ingest
+    >>> with Ingest.ephemeral() as ingest:
+    ...     notes = ingest.collection("notes")
+    ...     _ = notes.append([{"id": "a", "operation": "update", "document": "stale"}])
+    ...     _ = notes.append([{"id": "a", "operation": "add", "document": "right"}])
+    ...     records = list(notes.read())
+    >>> [row], deletes = materialize(records, [])
+    >>> row.document
+    'right'
+    >>> materialize(records, [row])  # After a crash, the batch is delivered again.
+    Changes(upserts=[], deletes=[])
+
+    Args:
+        records: The records, in the order of the log.
+        stored: Every existing row whose ID occurs in ``records``. Other rows are left alone.
+
+    Raises:
+        InvalidArgumentError: A stored row is not a ``Row`` with a positive integer as its ``seq_id``, two have
+            the same ID, or the records were not read from a log in this order.
+    """
+    before = _index_rows(stored)
+    rows = dict(before)
+    position = 0
+    for record in records:
+        if not isinstance(record, LogRecord):
+            raise InvalidArgumentError(f"records: expected records read from a log, found {type(record)}")
+        if record.seq_id <= position:
+            raise InvalidArgumentError(
+                "cannot materialize records whose SeqIds do not increase; pass them in the order of the log"
+            )
+        position = record.seq_id
+
+        match record.operation, rows.get(record.id):
+            case _, Row() as row if record.seq_id <= row.seq_id:
+                pass
+            case "add" | "upsert", None:
+                rows[record.id] = _update(Row(record.id, record.seq_id, None, None, None, {}), record)
+            case "update" | "upsert", Row() as row:
+                rows[record.id] = _update(row, record)
+            case "delete", Row():
+                del rows[record.id]
+
+    upserts = [rows[id] for id in sorted(rows) if rows[id] is not before.get(id)]
+    return Changes(upserts, sorted(before.keys() - rows.keys()))
+
+
+def _update(row: Row, record: LogRecord) -> Row:
+    """Return a copy of ``row`` with the fields that ``record`` has."""
+    metadata = dict(row.metadata or {})
+    for key, value in (record.metadata or {}).items():
+        if value is None:
+            metadata.pop(key, None)
+        else:
+            metadata[key] = value
+    fields: dict[str, Any] = {"embedding": record.embedding, "document": record.document, "uri": record.uri}
+    present = {name: value for name, value in fields.items() if value is not None}
+    return row._replace(seq_id=record.seq_id, metadata=metadata, **present)
+
+
+def _index_rows(stored: Iterable[Row]) -> dict[str, Row]:
+    """Check the stored rows, and return them by ID."""
+    rows = {}
+    for row in stored:
+        if not isinstance(row, Row):
+            raise InvalidArgumentError(f"stored: expected an iterable of stratalog.Row, found a {type(row)} in it")
+        # An ID such as a UUID would match no record, so its row would be taken for a missing one.
+        if not isinstance(row.id, str):
+            raise InvalidArgumentError(f"the ID of the stored row {row.id!r:.64} must be the str of its records")
+        if isinstance(row.seq_id, bool) or not isinstance(row.seq_id, Integral) or row.seq_id <= 0:
+            raise InvalidArgumentError(
+                f"the stored row {row.id!r:.64} has {row.seq_id!r:.64} instead of a SeqId; write seq_id to the store "
+                "with each row, as a 64-bit integer, and read it back"
+            )
+        if not isinstance(row.metadata, Mapping | None):
+            raise InvalidArgumentError(
+                f"the metadata of the stored row {row.id!r:.64} is a {type(row.metadata)}; convert it to a dict"
+            )
+        if row.id in rows:
+            raise InvalidArgumentError(
+                f"two stored rows have the ID {row.id!r:.64}; read each ID once, and only from the batch's collection"
+            )
+        rows[row.id] = row
+    return rows

@@ -1,0 +1,189 @@
+//! Turns a batch of operations into the rows that a store has to write and delete.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use super::{Embedding, LogRecord, Metadata, MetadataView, Operation};
+use crate::{Error, Result, SeqId};
+
+/// The complete state of one ID in the store that a consumer feeds. See [`materialize`].
+///
+/// It has no constructor and no default, so that the code that reads a row from the store cannot leave out a field.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Row {
+    /// The row's ID within its collection.
+    pub id: String,
+    /// The SeqId of the last record that was applied to the row. Store it with the row, as a 64-bit integer.
+    pub seq_id: SeqId,
+    /// The embedding, or `None` if no record has given the row one.
+    pub embedding: Option<Embedding>,
+    /// The text that was embedded.
+    pub document: Option<String>,
+    /// The location of the embedded content.
+    pub uri: Option<String>,
+    /// The metadata. Merging a record's metadata into it sorts it by key, and adds no null.
+    pub metadata: Metadata,
+}
+
+impl Row {
+    /// Returns the row that a record inserts.
+    fn inserted_by(entry: &LogRecord) -> Row {
+        let mut row = Row {
+            id: entry.record.id().to_owned(),
+            seq_id: entry.seq_id,
+            embedding: None,
+            document: None,
+            uri: None,
+            metadata: Metadata::new(),
+        };
+        row.update(entry);
+        row
+    }
+
+    /// Replaces the fields that a record has.
+    fn update(&mut self, LogRecord { seq_id, record, .. }: &LogRecord) {
+        self.seq_id = *seq_id;
+        if let Some(embedding) = record.embedding() {
+            self.embedding = Some(embedding.to_embedding());
+        }
+        if let Some(document) = record.document() {
+            self.document = Some(document.to_owned());
+        }
+        if let Some(uri) = record.uri() {
+            self.uri = Some(uri.to_owned());
+        }
+        if let Some(metadata) = record.metadata() {
+            self.merge_metadata(&metadata);
+        }
+    }
+
+    fn merge_metadata(&mut self, changes: &MetadataView<'_>) {
+        // `Metadata::set` takes linear time, and a record can have thousands of keys.
+        let mut entries: BTreeMap<_, _> = mem::take(&mut self.metadata).into_iter().collect();
+        for (key, value) in changes.iter() {
+            if value.is_null() {
+                entries.remove(key);
+            } else {
+                entries.insert(key.to_owned(), value.to_value());
+            }
+        }
+        self.metadata = Metadata::from_entries_unchecked(entries.into_iter().collect());
+    }
+}
+
+/// What a store has to do for one batch, as returned by [`materialize`].
+///
+/// Both lists are sorted by ID. No ID occurs twice, so the changes can be applied in any order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[must_use = "the changes have yet to be written to the store"]
+pub struct Changes {
+    /// The rows to insert, or to replace completely.
+    pub upserts: Vec<Row>,
+    /// The IDs of the stored rows to delete.
+    pub deletes: Vec<String>,
+}
+
+/// Applies a batch of one collection to the stored rows of its IDs, and returns what has to change in the store.
+///
+/// `stored` must contain every existing row whose ID occurs in `records`. Other rows are left alone. This function does
+/// no I/O. The operations have the same effects as in Chroma 1.5.9:
+///
+/// | Operation | If the ID is missing | If it exists |
+/// |---|---|---|
+/// | Add | Inserts it | Does nothing |
+/// | Update | Does nothing | Replaces the fields that the record has. Metadata is merged by key, and a null removes its key |
+/// | Upsert | Inserts it | As an update |
+/// | Delete | Does nothing | Removes it |
+///
+/// [`Operation::BackfillFn`] changes no row. A record without an embedding can insert a row, which then has none until a
+/// later record provides it. Store such a row too, because later operations depend on whether it exists.
+///
+/// # Repeated batches
+///
+/// Delivery is at least once, and these operations are not idempotent. A record is therefore skipped if its row has
+/// the same or a later [`seq_id`](Row::seq_id). The store ends up correct after any number of crashes, even in the middle
+/// of its writes, provided that:
+///
+/// * it writes each row atomically, and its reads see all earlier writes;
+/// * its writes are durable before the batch is acknowledged;
+/// * only one consumer at a time writes the collection's rows.
+///
+/// While records are delivered again, a row can briefly show an older state, even if it has been deleted. A store with
+/// transactions can avoid that by saving the batch's last SeqId with the changes, and dropping the records up to it.
+///
+/// # Errors
+/// Returns [`Error::Invalid`] if a stored row has the SeqId 0, which no record has, if two stored rows have the same ID,
+/// or if `records` is not in the order of the log.
+///
+/// # Examples
+///
+/// ```
+/// use std::collections::{HashMap, HashSet};
+/// use stratalog::ingest::{Ingest, LogRecord, OperationRecord, Row, materialize};
+///
+/// fn apply(store: &mut HashMap<String, Row>, records: &[LogRecord]) -> stratalog::Result<()> {
+///     let ids: HashSet<_> = records.iter().map(|entry| entry.record.id()).collect();
+///     let changes = materialize(records, ids.into_iter().filter_map(|id| store.get(id).cloned()))?;
+///     for id in changes.deletes {
+///         store.remove(&id);
+///     }
+///     store.extend(changes.upserts.into_iter().map(|row| (row.id.clone(), row)));
+///     Ok(())
+/// }
+///
+/// let notes = Ingest::ephemeral()?.collection("notes");
+/// notes.append([OperationRecord::update("a").document("stale"), OperationRecord::add("a").document("right")])?;
+/// let records = notes.read(..)?.collect::<Result<Vec<_>, _>>()?;
+///
+/// let mut store = HashMap::new();
+/// apply(&mut store, &records)?;
+/// apply(&mut store, &records)?; // After a crash, the batch is delivered again.
+/// assert_eq!(store["a"].document.as_deref(), Some("right"));
+/// # Ok::<(), stratalog::Error>(())
+/// ```
+pub fn materialize(records: &[LogRecord], stored: impl IntoIterator<Item = Row>) -> Result<Changes> {
+    if !records.is_sorted_by(|earlier, later| earlier.seq_id < later.seq_id) {
+        let message = "cannot materialize records whose SeqIds do not increase; pass them in the order of the log";
+        return Err(Error::Invalid(message.to_owned()));
+    }
+    let mut rows = index_rows(stored)?;
+    let stored: BTreeMap<_, _> = rows.values().map(|row| (row.id.clone(), row.seq_id)).collect();
+
+    for entry in records {
+        let id = entry.record.id();
+        match (entry.record.operation(), rows.get_mut(id)) {
+            (_, Some(row)) if entry.seq_id <= row.seq_id => {}
+            (Operation::Add | Operation::Upsert, None) => {
+                rows.insert(id.to_owned(), Row::inserted_by(entry));
+            }
+            (Operation::Update | Operation::Upsert, Some(row)) => row.update(entry),
+            (Operation::Delete, _) => {
+                rows.remove(id);
+            }
+            (Operation::Add, Some(_)) | (Operation::Update, None) | (Operation::BackfillFn, _) => {}
+        }
+    }
+
+    let deletes = stored.keys().filter(|id| !rows.contains_key(*id)).cloned().collect();
+    let upserts = rows.into_values().filter(|row| stored.get(&row.id) != Some(&row.seq_id)).collect();
+    Ok(Changes { upserts, deletes })
+}
+
+/// Checks the stored rows, and returns them by ID.
+fn index_rows(stored: impl IntoIterator<Item = Row>) -> Result<BTreeMap<String, Row>> {
+    let mut rows = BTreeMap::new();
+    for row in stored {
+        if row.seq_id == SeqId(0) {
+            return Err(Error::Invalid(format!(
+                "the stored row \"{:.64}\" has no SeqId; write `seq_id` to the store with each row, and read it back",
+                row.id
+            )));
+        }
+        if let Some(Row { id, .. }) = rows.insert(row.id.clone(), row) {
+            return Err(Error::Invalid(format!(
+                "two stored rows have the ID \"{id:.64}\"; read each ID once, and only from the batch's collection"
+            )));
+        }
+    }
+    Ok(rows)
+}
