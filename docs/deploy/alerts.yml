@@ -72,6 +72,20 @@ groups:
         annotations:
           summary: Retention has purged records that a consumer had not processed.
 
+      # Chroma's compactor lets small backlogs wait, so StratalogCompactionStalled covers its cursor instead.
+      - alert: StratalogConsumerStuck
+        expr: >-
+          stratalog_cursor_lag_seconds{name!="stratalog.chroma.retention"} > 300
+          unless (stratalog_cursor_lag_seconds{name="compaction"} and ignoring (name) stratalog_sysdb_available)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A record has waited {{ $value | humanizeDuration }} for cursor {{ $labels.name }}.
+          description: >-
+            The status page and `stratalog cursors` name its collection. The consumer's own status has the error and the
+            failing batch.
+
       - alert: StratalogConsumerBehind
         expr: stratalog_cursor_lag_records{name!="stratalog.chroma.retention"} > 100000
         for: 15m

@@ -135,7 +135,9 @@ impl State {
         for LogRecord { record, .. } in records {
             if record.embedding().is_some_and(|embedding| embedding.dimensions() != dimensions) {
                 // Retrying cannot help, so stop. `SubscribeOptions::dead_letter` could skip the record.
-                return Err(PermanentError::new(format!("{}: expected {dimensions} floats", record.id())).into());
+                return Err(
+                    PermanentError::new(format!("{}: expected {dimensions} floats", record.id())).into()
+                );
             }
         }
         let mut stored = Vec::new();

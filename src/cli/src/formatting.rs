@@ -1,5 +1,7 @@
 //! Human-readable formatting of sizes, counts, timestamps and tables.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use bytesize::ByteSize;
 use comfy_table::{CellAlignment, presets};
@@ -18,6 +20,11 @@ pub(crate) fn count(number: u64) -> String {
 /// Formats a quantity, such as `1 record` or `1,234 records`.
 pub(crate) fn quantity(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
+/// Formats an age in its largest unit, such as `3 minutes`.
+pub(crate) fn age(seconds: f64) -> String {
+    indicatif::HumanDuration(Duration::from_secs_f64(seconds)).to_string()
 }
 
 /// Joins items with commas, or returns `none` for an empty list.

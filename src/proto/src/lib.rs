@@ -48,6 +48,9 @@ pub const MAX_WATCHED_COLLECTIONS: usize = 100_000;
 /// The maximum number of collections in a `ListCollections` response. A page fits in a 4 MiB message.
 pub const MAX_LISTED_COLLECTIONS: usize = 10_000;
 
+/// The maximum number of records in a `GetAges` request.
+pub const MAX_AGES: usize = 1_000;
+
 impl From<CompactReport> for v1::CompactResponse {
     fn from(report: CompactReport) -> Self {
         v1::CompactResponse {

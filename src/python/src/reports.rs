@@ -5,7 +5,9 @@ use std::ffi::CString;
 use pyo3::exceptions::PyRuntimeWarning;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyDict, PyRange};
+use stratalog::FailingBatch;
 use stratalog::check::StreamLoss;
+use stratalog::ingest::CollectionProgress;
 use stratalog::internal::Cancellation;
 use stratalog::stats::SnapshotReport;
 use stratalog::{Log, check};
@@ -96,7 +98,23 @@ pub(crate) fn subscription<'py>(
     let dict = dict!(py, status: lag_records, delivered, failures, last_error);
     dict.set_item("state", format!("{:?}", status.state).to_lowercase())?;
     dict.set_item("seq_id", status.seq_id.0)?;
+    dict.set_item("lag_seconds", status.lag_time.as_secs_f64())?;
+    dict.set_item("failing_batch", status.failing_batch.map(batch_bounds))?;
     Ok(Some(dict))
+}
+
+pub(crate) fn progress_dict(py: Python<'_>, progress: CollectionProgress) -> PyResult<Bound<'_, PyDict>> {
+    let dict = dict!(py, progress: lag_records, last_error, waiting_for_worker);
+    dict.set_item("collection", Stream(progress.collection))?;
+    dict.set_item("state", format!("{:?}", progress.state).to_lowercase())?;
+    dict.set_item("lag_seconds", progress.lag_time.as_secs_f64())?;
+    dict.set_item("failing_batch", progress.failing_batch.map(batch_bounds))?;
+    Ok(dict)
+}
+
+/// Returns the first and the last SeqId of a batch, and then those of its log offsets.
+fn batch_bounds(FailingBatch { seq_ids, log_offsets, .. }: FailingBatch) -> [u64; 4] {
+    [seq_ids.start().0, seq_ids.end().0, log_offsets.start().0, log_offsets.end().0]
 }
 
 fn snapshot_dict<'py>(py: Python<'py>, report: &SnapshotReport) -> PyResult<Bound<'py, PyDict>> {

@@ -13,7 +13,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from stratalog import Collection, Ingest, LogRecord, PermanentError, Records, Start, connect, errors
+from stratalog import Collection, FailingBatch, Ingest, LogRecord, PermanentError, Records, Start, connect, errors
 
 from .conftest import TIMEOUT, service, wait_until
 
@@ -387,3 +387,25 @@ def test_infinite_wait_outlasts_any_number_of_failures(ingest: Ingest) -> None:
     with ingest.subscribe_all(consume, "indexer", max_backoff=0.01) as indexer:
         [seq_id] = ingest.collection("notes").append([{"id": "a"}])
         indexer.wait_for("notes", seq_id, timeout=float("inf"))
+
+
+def test_status_has_the_lag_in_time_and_the_failing_batch(ingest: Ingest) -> None:
+    is_fixed = threading.Event()
+
+    def consume(records: Records) -> None:
+        assert is_fixed.is_set() or "bad" not in records.ids
+
+    notes = ingest.collection("notes")
+    start = time.time()
+    seq_ids = notes.append([{"id": id} for id in ["a", "b", "c", "bad", "e"]])
+    with (
+        notes.subscribe(consume, "one", max_batch_records=2) as one,
+        ingest.subscribe_all(lambda _, records: consume(records), "all", max_batch_records=2) as every,
+    ):
+        wait_until(lambda: one.status.failing_batch and every.status[0].failing_batch)
+        for status in [one.status, every.status[0]]:
+            assert status.failing_batch == FailingBatch(seq_ids[2], seq_ids[3], range(3, 5))
+            assert 0 < status.lag_seconds <= time.time() - start
+        is_fixed.set()
+        wait_until(lambda: one.status.delivered == 5 and not every.status)
+        assert (one.status.lag_seconds, one.status.failing_batch) == (0, None)

@@ -41,8 +41,8 @@ impl Role {
             "grpc.reflection.v1.ServerReflection" => Role::Read,
             "stratalog.v1.Ingest" => match method {
                 "Read" | "ReadMany" | "Subscribe" | "Watch" | "GetStatus" | "GetCollection" | "Locate"
-                | "ListBacklogs" | "ListCollections" | "GetSizes" | "GetProducer" | "GetCursor"
-                | "GetAttributes" => Role::Read,
+                | "ListBacklogs" | "ListCollections" | "GetSizes" | "GetAges" | "GetProducer"
+                | "GetCursor" | "GetAttributes" => Role::Read,
                 "Submit" | "SubmitAll" | "AdvanceCursor" | "SaveCursors" | "RollbackCursor"
                 | "DropCursor" | "Fork" | "NameCollection" | "SetAttribute" => Role::Write,
                 _ => Role::Admin,

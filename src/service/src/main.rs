@@ -1,5 +1,6 @@
 //! The `stratalogd` daemon and its maintenance subcommands.
 
+mod cgroup;
 mod commands;
 mod logging;
 mod process;
@@ -161,6 +162,7 @@ async fn serve(config: Config) -> Result<()> {
         }
         info!("shutting down");
     });
+    cgroup::check_memory_limit(config.limits.max_memory_bytes);
     let (ingest, location) = tokio::select! {
         result = open_in_background(config.clone()) => result?,
         () = &mut shutdown => return Ok(()),

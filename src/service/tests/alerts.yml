@@ -15,7 +15,10 @@ tests:
       - {series: 'stratalog_retention_unconsumed_records_total', values: 3+0x20}
       - {series: 'stratalog_cursor_lag_records{name="a"}', values: 10+0x20}
       - {series: 'stratalog_cursor_lag_records{name="stratalog.chroma.retention"}', values: 200000+0x20}
-      - {series: 'stratalog_uncompacted_age_seconds', values: 100+0x20}
+      - {series: 'stratalog_cursor_lag_seconds{name="a"}', values: 2+0x20}
+      - {series: 'stratalog_cursor_lag_seconds{name="compaction"}', values: 900+0x20}
+      - {series: 'stratalog_cursor_lag_seconds{name="stratalog.chroma.retention"}', values: 3600+0x20}
+      - {series: 'stratalog_uncompacted_age_seconds', values: 900+0x20}
       - {series: 'stratalog_abandoned_collections', values: 0+0x20}
       - {series: 'stratalog_sysdb_available', values: 1+0x20}
       - {series: 'stratalog_failed_fences_total', values: 3+0x16 4+0x3}
@@ -68,6 +71,27 @@ tests:
       - alertname: StratalogConsumerBehind
         eval_time: 32m
         exp_alerts: []
+  # One record of a small tenant is stuck for 15 minutes. Without Chroma, `compaction` is a name like any other.
+  - interval: 1m
+    input_series:
+      - {series: 'stratalog_cursor_lag_records{name="compaction"}', values: 1+0x15 0}
+      - {series: 'stratalog_cursor_lag_seconds{name="compaction"}', values: 0+60x15 0}
+    alert_rule_test:
+      - alertname: StratalogConsumerStuck
+        eval_time: 10m
+        exp_alerts: []
+      - alertname: StratalogConsumerStuck
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {name: compaction, severity: warning}
+            exp_annotations:
+              summary: A record has waited 11m 0s for cursor compaction.
+              description: >-
+                The status page and `stratalog cursors` name its collection. The consumer's own status has the error and the
+                failing batch.
+      - alertname: StratalogConsumerStuck
+        eval_time: 16m
+        exp_alerts: []
   # Every other problem.
   - interval: 1m
     input_series:
@@ -80,6 +104,7 @@ tests:
       - {series: 'stratalog_requests_total{code="Internal"}', values: 0+1x20}
       - {series: 'stratalog_retention_unconsumed_records_total', values: 0+1x20}
       - {series: 'stratalog_cursor_lag_records{name="a"}', values: 200000+0x20}
+      - {series: 'stratalog_cursor_lag_seconds{name="a"}', values: 400+0x20}
       - {series: 'stratalog_uncompacted_age_seconds', values: 4000+0x20}
       - {series: 'stratalog_abandoned_collections', values: 1+0x20}
       - {series: 'stratalog_sysdb_available', values: 0+0x20}
@@ -100,6 +125,7 @@ tests:
           - {labels: '{alertname="StratalogBackgroundErrors"}', value: 1}
           - {labels: '{alertname="StratalogServerErrors"}', value: 1}
           - {labels: '{alertname="StratalogRecordsDropped"}', value: 1}
+          - {labels: '{alertname="StratalogConsumerStuck"}', value: 1}
           - {labels: '{alertname="StratalogConsumerBehind"}', value: 1}
           - {labels: '{alertname="StratalogCompactionStalled"}', value: 1}
           - {labels: '{alertname="StratalogCollectionNotCompacted"}', value: 1}

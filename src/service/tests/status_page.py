@@ -7,10 +7,13 @@ Requires ``stratalog`` and ``websocket-client``, which is a dependency of ``chro
 
 import json
 import os
+import re
 import subprocess
+import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +54,10 @@ class Page:
     def evaluate(self, expression: str) -> Any:
         return self.call("Runtime.evaluate", expression=expression)["result"].get("value")
 
+    def text(self, selector: str) -> str:
+        """Return the visible text of an element, or nothing if it does not exist."""
+        return self.evaluate(f"document.querySelector({selector!r})?.innerText") or ""
+
 
 @pytest.fixture
 def page(tmp_path: Path) -> Iterator[Page]:
@@ -71,39 +78,69 @@ def page(tmp_path: Path) -> Iterator[Page]:
         browser.terminate()
 
 
-@pytest.fixture
-def status_url(tmp_path: Path) -> Iterator[str]:
-    """Start a service with sample records and yield the URL of its status page."""
-    command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(tmp_path / "log")]
+@contextmanager
+def service(directory: Path, **environment: str) -> Iterator[tuple[stratalog.Ingest, str]]:
+    """Start a service, and yield a client and the URL of the status page."""
+    command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(directory / "log")]
     command += ["--status-listen", "127.0.0.1:0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
-        assert server.stdout is not None
-        port = server.stdout.readline().split("127.0.0.1:")[1].split(",")[0]
-        address = server.stdout.readline().split("status page: ")[1].strip()
-        with stratalog.connect(f"http://127.0.0.1:{port}") as ingest:
-            notes = ingest.collection("notes")
-            notes.append([{"id": str(k)} for k in range(RECORDS)])
-            notes.cursor("<b>indexer</b>").advance(list(notes.read())[233].seq_id)
-            yield address
-        server.terminate()
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | environment) as server:
+        try:
+            assert server.stdout is not None
+            port = server.stdout.readline().split("127.0.0.1:")[1].split(",")[0]
+            address = server.stdout.readline().split("status page: ")[1].strip()
+            with stratalog.connect(f"http://127.0.0.1:{port}") as ingest:
+                yield ingest, address
+        finally:
+            server.terminate()
         assert server.wait(20) == 0
 
 
 @pytest.mark.parametrize("width", [1280, 390])
-def test_status_page_shows_live_stats(page: Page, status_url: str, width: int) -> None:
+def test_status_page_shows_live_stats(page: Page, tmp_path: Path, width: int) -> None:
     page.call(
         "Emulation.setDeviceMetricsOverride", width=width, height=900, deviceScaleFactor=1, mobile=width < 500
     )
-    page.call("Page.navigate", url=status_url)
-    # The page shows zeros until the first statistics, with the cursor's lag, have been collected.
-    text = wait_for(lambda: "1,000" in (body := page.evaluate("document.body.innerText") or "") and body)
-    assert "As of" in text
-    assert "\nrecords\n1,234" in text
-    # Chroma does not own the collection.
-    assert "records to compact\n0" in text
-    # The cursor's name is escaped.
-    assert "<b>indexer</b>" in text
-    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), "horizontal overflow"
-    # The page refreshes automatically.
-    before = page.evaluate("document.getElementById('banner').textContent")
-    wait_for(lambda: page.evaluate("document.getElementById('banner').textContent") != before)
+    with service(tmp_path) as (ingest, url):
+        notes = ingest.collection("notes")
+        seq_ids = notes.append([{"id": str(k)} for k in range(RECORDS)])
+        notes.cursor("<b>indexer</b>").advance(seq_ids[233])
+        page.call("Page.navigate", url=url)
+        wait_for(lambda: "1,000" in page.text("#cursors"))
+        assert "As of" in page.text("#banner")
+        assert "unpurged records\n1,234" in page.text("#cards")
+        assert "compact" not in page.text("body")
+        # The cursor's name is escaped.
+        assert all("<b>indexer</b>" in page.text(part) for part in ["#summary", "#cursors", "#waiting"])
+        assert page.evaluate("document.documentElement.scrollWidth") <= width, "horizontal overflow"
+
+        notes.append([{"id": "new"}] * 100)
+        wait_for(lambda: page.text("#appends .peak") != "peak 0/s")
+        for chart in ["appends", "lag"]:
+            wait_for(lambda: page.evaluate(f"document.querySelector('#{chart} path').getBBox().height"))
+        assert page.evaluate("performance.getEntriesByType('resource').every(r => r.name.startsWith(origin))")
+    wait_for(lambda: "has not answered" in page.text("#summary.error"))
+
+
+def test_stuck_tenant_is_named_until_it_is_consumed(page: Page, tmp_path: Path) -> None:
+    is_fixed = threading.Event()
+
+    def consume(tenant: object, records: stratalog.Records) -> None:
+        assert tenant != "<i>stuck</i>" or is_fixed.is_set()
+
+    with service(tmp_path) as (ingest, url), ingest.subscribe_all(consume, "indexer", purge=True):
+        for tenant in [*map(str, range(500)), "<i>stuck</i>", *map(str, range(500, 1000))]:
+            ingest.collection(tenant).append([{"id": "a"}])
+        page.call("Page.navigate", url=url)
+        wait_for(lambda: "collections\n1,001\ncollections with records\n1\n" in page.text("#cards"))
+        assert page.text("#summary").startswith("Collection <i>stuck</i> has waited")
+        assert re.fullmatch(r"<i>stuck</i>\t.*\t1\tindexer\s*", page.text("#waiting"))
+
+        is_fixed.set()
+        wait_for(lambda: page.text("#summary") == "Every consumer has caught up.")
+        assert (page.text("#waiting").strip(), page.text("#lag output")) == ("none", "0 s")
+
+
+def test_compaction_is_shown_if_the_log_serves_chroma(page: Page, tmp_path: Path) -> None:
+    with service(tmp_path, STRATALOG_CHROMA_SYSDB="127.0.0.1:1") as (_, url):
+        page.call("Page.navigate", url=url)
+        wait_for(lambda: "records to compact\n0" in page.text("body"))

@@ -150,29 +150,35 @@ impl Admin<'_> {
         Ok(())
     }
 
-    /// Sets the gauge `stratalog_cursor_lag_records` for each cursor name. Requires the `metrics` feature.
+    /// Sets the gauges `stratalog_cursor_lag_records` and `stratalog_cursor_lag_seconds` for each cursor name. Requires
+    /// the `metrics` feature.
     ///
-    /// The gauge of a dropped cursor keeps its last value, unless the exporter has an idle timeout.
+    /// This reads the header of one batch for each cursor that is behind. The gauges of a dropped cursor keep their last
+    /// values, unless the exporter has an idle timeout.
     #[cfg(feature = "metrics")]
     pub fn record_cursor_metrics(&self) {
         use crate::log::read::backlog;
 
-        let cursors: Vec<_> =
-            self.0.metadata.read().cursors().map(|(stream, name, _)| (stream, name.to_owned())).collect();
-        let (log_wide, others): (Vec<_>, _) =
-            cursors.into_iter().partition(|(stream, _)| *stream == crate::ids::StreamId::ALL);
-        let mut lags = BTreeMap::<String, u64>::new();
-        for (stream, name) in others {
-            let lag = backlog::count(&self.0.source, stream, &name);
-            *lags.entry(name).or_default() += lag;
-        }
-        for (_, name) in log_wide {
-            let lag = backlog::total(&self.0.source, &name);
-            lags.insert(name, lag);
+        let source = &self.0.source;
+        let mut streams_by_name = BTreeMap::<_, Vec<_>>::new();
+        for (stream, name, _) in self.0.metadata.read().cursors() {
+            streams_by_name.entry(name.to_owned()).or_default().push(stream);
         }
         metrics::describe_gauge!("stratalog_cursor_lag_records", "Unconsumed records, by cursor name");
-        for (name, lag) in lags {
-            metrics::gauge!("stratalog_cursor_lag_records", "name" => name).set(lag as f64);
+        metrics::describe_gauge!(
+            "stratalog_cursor_lag_seconds",
+            "Age of the oldest unconsumed record, by cursor name"
+        );
+        for (name, mut streams) in streams_by_name {
+            // A log-wide cursor also lags in the streams that lack it.
+            if streams.contains(&crate::ids::StreamId::ALL) {
+                streams = backlog::backlog_candidates(source, &name, false);
+            }
+            let lags = streams.into_iter().map(|stream| backlog::lag(source, stream, &name));
+            let (records, age) =
+                lags.reduce(|total, lag| (total.0 + lag.0, total.1.max(lag.1))).unwrap_or_default();
+            metrics::gauge!("stratalog_cursor_lag_records", "name" => name.clone()).set(records as f64);
+            metrics::gauge!("stratalog_cursor_lag_seconds", "name" => name).set(age);
         }
     }
 

@@ -39,7 +39,7 @@
 //! ```
 //!
 //! This exporter buffers histogram samples, so also call `prometheus.run_upkeep()` every few seconds.
-//! `record_metrics` lists the log's directory, so async code should call it through `spawn_blocking`.
+//! Both `record_` methods access the log's directory, so async code should call them through `spawn_blocking`.
 //!
 //! # Counters and histograms
 //!
@@ -67,7 +67,7 @@
 //!
 //! # Gauges
 //!
-//! Gauges describe one log. `Admin::record_cursor_metrics` sets the last one, and `Admin::record_metrics`
+//! Gauges describe one log. `Admin::record_cursor_metrics` sets the last two, and `Admin::record_metrics`
 //! sets the others. To export several logs, wrap each call in `metrics::with_local_recorder`.
 //!
 //! | Name | Description |
@@ -79,6 +79,7 @@
 //! | `producers` | Producers tracked for deduplication |
 //! | `queued_bytes` | Size of the batches waiting to be committed |
 //! | `cursor_lag_records{name}` | Unconsumed records, summed over the cursors with that name |
+//! | `cursor_lag_seconds{name}` | [Age](crate::SubscriptionStatus::lag_time) of the oldest of those records, or 0 if there is none |
 //!
 //! # Events
 //!

@@ -377,8 +377,10 @@ fn log_wide_cursor_is_shown_until_it_is_retired() {
             "{text}"
         );
         let json = run(&format!("{command} --dir {dir} --json")).json();
-        let expected =
-            serde_json::json!([{ "cursor": "indexer", "lag_records": 3, "lagging_collections": 1 }]);
+        let expected = serde_json::json!([{
+            "cursor": "indexer", "lag_records": 3, "lagging_collections": 1, "oldest_collection": "x",
+            "lag_seconds": json["oldest_backlog"]["lag_seconds"],
+        }]);
         assert_eq!(json["log_wide_cursors"], expected);
     }
     assert_eq!(run(&format!("stat --dir {dir} --json")).json()["collections"], 1);

@@ -29,6 +29,7 @@ macro_rules! on_service {
 
 on_service!(
     commands_work,
+    oldest_backlog_comes_first,
     followers_see_new_records,
     rollback_stops_a_subscriber,
     plain_ingest_appends,
@@ -40,6 +41,38 @@ on_service!(
 #[test]
 fn same_commands_work_on_directory() {
     commands_work(&TestDir::new().arg("log"));
+}
+
+#[test]
+fn oldest_backlog_comes_first_in_directory() {
+    oldest_backlog_comes_first(&TestDir::new().arg("log"));
+}
+
+fn oldest_backlog_comes_first(log: &str) {
+    let cli = |command: &str| run(&format!("{command} --log {log}"));
+    let consume = |name: &str| {
+        let last = seq_ids(&cli(&format!("tail -n 1 --collection {name}")).success())[0];
+        cli(&format!("cursors --collection {name} --advance indexer --to {last}")).success();
+    };
+    for (name, records) in [("quiet", 1), ("stuck", 1), ("busy", 50)] {
+        run_with(&format!("ingest --log {log} --collection {name}"), &numbered(0..records)).success();
+        cli(&format!("cursors --collection {name} --advance indexer --to 0")).success();
+    }
+    consume("quiet");
+    let text = cli("cursors").text();
+    assert!(text.starts_with("oldest backlog: collection stuck has waited "), "{text}");
+    assert!(
+        text.lines().skip(2).filter_map(|line| line.split(' ').next()).eq(["stuck", "busy", "quiet"]),
+        "{text}"
+    );
+    let text = cli("stat").text();
+    assert!(text.lines().nth(1).unwrap().contains("collection stuck has waited "), "{text}");
+    assert_eq!(cli("cursors --collection busy --json").json()["oldest_backlog"]["lag_records"], 50);
+
+    ["stuck", "busy"].into_iter().for_each(consume);
+    for command in ["cursors", "stat"] {
+        assert!(!cli(command).text().contains("has waited"));
+    }
 }
 
 fn commands_work(log: &str) {

@@ -122,3 +122,16 @@ fn only_temporary_producers_expire() {
         assert_eq!(producers.map(|producer| log.last_sequence(producer).unwrap()), expected);
     }
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn age_follows_the_servers_clock_and_is_never_negative() {
+    let schema = schema();
+    let log = open(&schema);
+    let offset = log.collection(A).append([record("a")]).unwrap().first_log_offset;
+    let age = || log.admin().ages(&[(A, offset)]).unwrap()[0];
+    set_clock(&schema, 1);
+    assert_eq!(age().as_micros() as i64 / YEAR_MICROS, 1);
+    set_clock(&schema, -1);
+    assert_eq!(age(), Duration::ZERO);
+}

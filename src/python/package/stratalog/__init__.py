@@ -15,7 +15,15 @@ from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, Start, repair, restore, verify
 from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
-from .ingest import Collection, CollectionProgress, Ingest, Subscription, Subscriptions, SubscriptionStatus
+from .ingest import (
+    Collection,
+    CollectionProgress,
+    FailingBatch,
+    Ingest,
+    Subscription,
+    Subscriptions,
+    SubscriptionStatus,
+)
 from .log import Log, Stream
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
 from .rows import Changes, Row, materialize
@@ -29,6 +37,7 @@ __all__ = [
     "CollectionProgress",
     "Cursor",
     "Error",
+    "FailingBatch",
     "Ingest",
     "Log",
     "LogRecord",

@@ -88,6 +88,26 @@ class _Subscriber:
 
 
 @dataclass(frozen=True, slots=True)
+class FailingBatch:
+    """The records of a batch that a callback has failed to consume.
+
+    ``collection.read_offsets(log_offsets.start, log_offsets.stop)`` returns them.
+    """
+
+    first_seq_id: int
+    last_seq_id: int
+    log_offsets: range
+
+
+def _with_failing_batch(fields: dict[str, Any]) -> dict[str, Any]:
+    """Convert the bounds of the failing batch in a status from the extension."""
+    if fields["failing_batch"] is None:
+        return fields
+    first, last, first_offset, last_offset = fields["failing_batch"]
+    return fields | {"failing_batch": FailingBatch(first, last, range(first_offset, last_offset + 1))}
+
+
+@dataclass(frozen=True, slots=True)
 class SubscriptionStatus:
     """The state and progress of a subscription."""
 
@@ -99,12 +119,16 @@ class SubscriptionStatus:
     """The SeqId through which the collection has been consumed."""
     lag_records: int = 0
     """The number of committed records in the range that remain to be consumed."""
+    lag_seconds: float = 0.0
+    """The age of the oldest of those records on the log's clock, or 0 if there is none. It is never negative."""
     delivered: int = 0
     """The number of records that have been consumed."""
     failures: int = 0
     """The number of failed callbacks, reads, saves and purges."""
     last_error: str | None = None
     """The message of the most recent failure."""
+    failing_batch: FailingBatch | None = None
+    """The batch that the callback has last failed to consume, until the subscription makes progress."""
 
 
 class Subscription(_Subscriber):
@@ -114,7 +138,7 @@ class Subscription(_Subscriber):
     def status(self) -> SubscriptionStatus:
         """The subscription's state and progress."""
         fields = _native.subscription(self._store, self.id)
-        return SubscriptionStatus(**fields) if fields else SubscriptionStatus("unsubscribed")
+        return SubscriptionStatus(**_with_failing_batch(fields)) if fields else SubscriptionStatus("unsubscribed")
 
     def wait_for(self, seq_id: int, timeout: float | None = None) -> None:
         """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
@@ -144,8 +168,12 @@ class CollectionProgress:
     """``"backfilling"`` if the collection merely lags, and otherwise ``"retrying"`` or ``"stopped"``."""
     lag_records: int
     """The number of records after the collection's cursor."""
+    lag_seconds: float
+    """The age of the oldest of those records on the log's clock, or 0 if there is none. It is never negative."""
     last_error: str | None
     """The error that is being retried, which may be that of a purge, or that has stopped the delivery."""
+    failing_batch: FailingBatch | None
+    """The batch that the callback has last failed to consume, until the collection makes progress."""
     waiting_for_worker: bool
     """Whether delivery is delayed because other callbacks occupy all ``max_callback_threads``."""
 
@@ -159,7 +187,7 @@ class Subscriptions(_Subscriber):
 
         A stopped collection stays stopped until it is deleted or ``subscribe_all`` is called again.
         """
-        return [CollectionProgress(*progress) for progress in self._store.progress(self.id)]
+        return [CollectionProgress(**_with_failing_batch(fields)) for fields in self._store.progress(self.id)]
 
     def wait_for(self, collection: StreamName, seq_id: int, timeout: float | None = None) -> None:
         """Wait until a collection's records through ``seq_id`` are consumed. See ``Subscription.wait_for``."""

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use stratalog::internal::CursorUpdate;
 use stratalog::{CompactOptions, ErrorKind, LogOffset, ProducerId, Retention, SeqId, StreamId};
-use stratalog_proto::{LAST_APPEND_HEADER, MAX_LISTED_COLLECTIONS};
+use stratalog_proto::{LAST_APPEND_HEADER, MAX_AGES, MAX_LISTED_COLLECTIONS};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -321,6 +321,21 @@ impl ingest_server::Ingest for IngestService {
                 first_unix_micros: backlog.first_unix_micros,
             });
             Ok(ListBacklogsResponse { backlogs: backlogs.collect() })
+        })
+        .await
+    }
+
+    async fn get_ages(&self, request: Request<GetAgesRequest>) -> Reply<GetAgesResponse> {
+        self.handle(request, |state, request| {
+            if request.records.len() > MAX_AGES {
+                return Err(invalid_argument(format!("a request can ask for at most {MAX_AGES} ages")));
+            }
+            let mut records = Vec::new();
+            for record in &request.records {
+                records.push((parse_collection(&record.collection)?, LogOffset(record.log_offset)));
+            }
+            let ages = state.ingest.admin().ages(&records)?;
+            Ok(GetAgesResponse { micros: ages.iter().map(|age| age.as_micros() as u64).collect() })
         })
         .await
     }

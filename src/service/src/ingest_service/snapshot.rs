@@ -44,9 +44,11 @@ pub(super) async fn stream(state: &Arc<State>) -> RpcResult<ResponseStream<Snaps
 
 /// Reads a temporary snapshot in parts, and deletes it when dropped.
 struct SnapshotReader {
-    _directory: tempfile::TempDir,
     remaining: Vec<PathBuf>,
     current: Option<File>,
+    /// This must be dropped after `current`. NFS and FUSE only rename a file that is removed while it is open, and its
+    /// directory then cannot be removed.
+    _directory: tempfile::TempDir,
 }
 
 impl SnapshotReader {

@@ -47,6 +47,7 @@ impl Methods {
                     | "ListBacklogs"
                     | "ListCollections"
                     | "GetSizes"
+                    | "GetAges"
                     | "GetAllCollectionInfoToCompact"
                     | "InspectDirtyLog"
                     | "ScrubLog" => Concurrency::Queue(slots(MAX_CONCURRENT_SCANS)),

@@ -10,6 +10,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use metrics::{counter, describe_counter, describe_histogram, histogram, with_local_recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use stratalog::Appended;
 use tonic::{Code, Status};
 
 use super::traces::TraceExporter;
@@ -61,6 +62,7 @@ pub(crate) struct Metrics {
     recorder: PrometheusRecorder,
     pub(super) total_requests: AtomicU64,
     pub(super) failed_requests: AtomicU64,
+    pub(super) appended_records: AtomicU64,
     pub(super) active_requests: Arc<AtomicU64>,
     pub(super) connections: Arc<AtomicU64>,
     pub(super) subscriptions: Arc<AtomicU64>,
@@ -93,6 +95,7 @@ impl Metrics {
             recorder,
             total_requests: AtomicU64::new(0),
             failed_requests: AtomicU64::new(0),
+            appended_records: AtomicU64::new(0),
             active_requests: Arc::default(),
             connections: Arc::default(),
             subscriptions: Arc::default(),
@@ -129,6 +132,12 @@ impl Metrics {
             counter!("stratalog_requests_total", &labels).increment(1);
             histogram!("stratalog_request_seconds", "method" => method.to_owned()).record(latency);
         });
+    }
+
+    pub(crate) fn record_append(&self, appended: &Appended) {
+        if !appended.is_repeated {
+            self.appended_records.fetch_add(appended.count.into(), Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn record_correction(&self, kind: &'static str) {

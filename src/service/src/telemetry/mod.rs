@@ -1,5 +1,6 @@
 //! Metrics, traces, and the read-only HTTP endpoints for monitoring.
 
+mod consumers;
 pub(crate) mod metrics;
 mod stats;
 #[cfg_attr(not(feature = "otlp"), path = "no_traces.rs")]

@@ -1,8 +1,7 @@
 //! Collects point-in-time statistics about the log and the service.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -10,19 +9,18 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
-use stratalog::internal::report_background_error;
-use stratalog::{Backlog, Cursor, LogOffset, StreamId};
+use stratalog::internal::{Lag, report_background_error};
+use stratalog::{Backlog, StreamId};
 
+use super::consumers::{CursorStats, WaitingCollection, records};
 use super::metrics::new_recorder;
+use crate::COMPACTION_CURSOR;
 use crate::auth::Credentials;
 use crate::error::RpcResult;
 use crate::state::{Readiness, State, now_micros};
 
 /// The maximum number of collections and of backlogs to list.
 const MAX_LISTED: usize = 50;
-/// The maximum number of cursor names to report. Those with the least lag are summed under [`OTHER_CURSORS`].
-const MAX_CURSOR_NAMES: usize = 200;
-const OTHER_CURSORS: &str = "(other)";
 /// The number of collections that extends the reuse of totals by one minute. Computing them visits every collection.
 const COLLECTIONS_PER_MINUTE: u64 = 10_000;
 const MAX_TOTALS_MINUTES: u64 = 10;
@@ -54,11 +52,15 @@ pub(crate) trait ClusterStats: Send + Sync {
 pub(super) struct Stats {
     ready: bool,
     status: &'static str,
+    /// Whether the backend has answered in time. Otherwise its last known values are reported.
+    is_current: bool,
     version: &'static str,
     /// The Unix time at which the first TLS certificate expires.
     certificate_expiry_seconds: Option<u64>,
     committed: u64,
-    /// The number of collections that hold records. This and `records` are unknown during an outage.
+    /// The number of collections that are not deleted. This and the next two are unknown until the backend has answered.
+    all_collections: Option<u64>,
+    /// The number of collections that hold unpurged records.
     collections: Option<u64>,
     records: Option<u64>,
     largest_collections: Vec<CollectionStats>,
@@ -66,6 +68,9 @@ pub(super) struct Stats {
     volume_available_bytes: Option<u64>,
     producers: Option<u64>,
     cursors: BTreeMap<String, CursorStats>,
+    /// The collections that have waited longest for a consumer.
+    waiting_collections: Vec<WaitingCollection>,
+    serves_chroma: bool,
     uncompacted_collections: u64,
     uncompacted_records: u64,
     /// The age of the oldest uncompacted record.
@@ -82,6 +87,8 @@ pub(super) struct Stats {
     streams: BTreeMap<&'static str, u64>,
     requests: u64,
     failed_requests: u64,
+    /// The number of records that clients have appended through this process.
+    appended_records: u64,
     memory_bytes: Option<u64>,
     anonymous_memory_bytes: Option<u64>,
     /// Backend-specific gauges.
@@ -89,20 +96,13 @@ pub(super) struct Stats {
     /// The rendered gauges that the library reports for a log directory.
     #[serde(skip)]
     log_gauges: String,
+    /// The time since the collections and cursors were measured.
+    totals_age_seconds: Option<f64>,
+    #[serde(skip)]
+    totals_measured_at: Option<Instant>,
     /// The time until which the totals are reused.
     #[serde(skip)]
     totals_valid_until: Option<Instant>,
-}
-
-/// Totals over all cursors that share a name.
-#[derive(Debug, Clone, Default, Serialize)]
-struct CursorStats {
-    /// The number of collections whose purges the cursor holds back.
-    collections: u64,
-    /// The number of unconsumed records.
-    lag_records: u64,
-    /// Whether the cursor is log-wide, in which case the totals include the collections that lack it.
-    log_wide: bool,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -127,8 +127,13 @@ impl Stats {
     fn query_totals(state: &State, bytes: &Sizes) -> RpcResult<Stats> {
         let status = state.ingest.status()?;
         let mut collections = state.ingest.collections()?;
-        let offsets: HashMap<_, _> =
-            collections.iter().map(|info| (info.id, info.status.log_offsets.clone())).collect();
+        let lags = state.ingest.admin().lags(&status.cursors, &collections)?;
+        let cursors = CursorStats::by_name(&status.cursors, &collections, &lags);
+        // Chroma's compactor lets small backlogs wait on purpose, and has statistics of its own.
+        let is_consumer =
+            |lag: &&Lag<'_>| state.config.chroma_sysdb.is_none() || lag.cursor != COMPACTION_CURSOR;
+        let waiting_collections = WaitingCollection::first_of(lags.iter().filter(is_consumer));
+        let all_collections = collections.len();
         collections.retain(|info| !info.status.log_offsets.is_empty());
         collections.sort_by_key(|info| Reverse((bytes.get(&info.id), records(&info.status.log_offsets))));
         let largest = collections.iter().take(MAX_LISTED).map(|info| CollectionStats {
@@ -137,17 +142,20 @@ impl Stats {
             records: records(&info.status.log_offsets),
             bytes: bytes.get(&info.id).copied(),
         });
-        let minutes = offsets.len().max(status.cursors.len()) as u64 / COLLECTIONS_PER_MINUTE;
+        let minutes = all_collections.max(status.cursors.len()) as u64 / COLLECTIONS_PER_MINUTE;
         let mut backend: BTreeMap<_, _> = status.metrics.into_iter().collect();
         Ok(Stats {
             committed: status.committed.0,
+            all_collections: Some(all_collections as u64),
             collections: Some(collections.len() as u64),
-            records: Some(offsets.values().map(records).sum()),
+            records: Some(collections.iter().map(|info| records(&info.status.log_offsets)).sum()),
             largest_collections: largest.collect(),
-            cursors: CursorStats::by_name(status.cursors, &offsets),
+            cursors,
+            waiting_collections,
             log_bytes: backend.remove("log_bytes").map(|bytes| bytes as u64),
             producers: backend.remove("producers").map(|count| count as u64),
             backend,
+            totals_measured_at: Some(Instant::now()),
             totals_valid_until: Some(Instant::now() + Duration::from_mins(minutes.min(MAX_TOTALS_MINUTES))),
             ..Stats::default()
         })
@@ -260,6 +268,12 @@ impl Stats {
                 name,
                 cursor.lag_records as f64,
             );
+            set_named(
+                "cursor_lag_seconds",
+                "Age of the oldest unconsumed record, by cursor name",
+                name,
+                cursor.lag_seconds,
+            );
         }
         for (kind, count) in &self.streams {
             set_named("streams", "Open streaming calls, by kind", kind, *count as f64);
@@ -280,54 +294,6 @@ fn set_named(metric: &str, help: &'static str, name: &str, value: f64) {
     // The exporter treats a backslash as an escape, which could merge the series of two cursor names.
     let name = name.replace('\\', r"\\");
     gauge!(description: help, format!("stratalog_{metric}"), "name" => name).set(value);
-}
-
-/// Returns the number of records in a range of log offsets.
-fn records(range: &Range<LogOffset>) -> u64 {
-    range.end.0.saturating_sub(range.start.0)
-}
-
-impl CursorStats {
-    /// Sums the cursors by name. The two listings are not of one moment, so a cursor may be outside the `offsets` of
-    /// its collection, or the collection may be missing.
-    fn by_name(
-        cursors: Vec<Cursor>,
-        offsets: &HashMap<StreamId, Range<LogOffset>>,
-    ) -> BTreeMap<String, CursorStats> {
-        let (log_wide, cursors): (Vec<_>, Vec<_>) =
-            cursors.into_iter().partition(|cursor| cursor.stream == StreamId::ALL);
-        // A log-wide cursor lags by every record, except those that a collection's own cursor has passed.
-        let whole_log = CursorStats {
-            collections: offsets.len() as u64,
-            lag_records: offsets.values().map(records).sum(),
-            log_wide: true,
-        };
-        let mut consumers: BTreeMap<_, _> =
-            log_wide.into_iter().map(|cursor| (cursor.name, whole_log.clone())).collect();
-        for cursor in cursors {
-            let Range { start, end } = offsets.get(&cursor.stream).cloned().unwrap_or_default();
-            let next = cursor.log_offset.next().max(start).min(end);
-            let stats = consumers.entry(cursor.name).or_default();
-            if stats.log_wide {
-                stats.lag_records = stats.lag_records.saturating_sub(records(&(start..next)));
-            } else {
-                stats.add(1, records(&(next..end)));
-            }
-        }
-        let mut consumers = Vec::from_iter(consumers);
-        consumers.sort_by_key(|(_, stats)| Reverse(stats.lag_records));
-        let mut consumers = consumers.into_iter();
-        let mut totals: BTreeMap<_, _> = consumers.by_ref().take(MAX_CURSOR_NAMES).collect();
-        for (_, stats) in consumers {
-            totals.entry(OTHER_CURSORS.to_owned()).or_default().add(stats.collections, stats.lag_records);
-        }
-        totals
-    }
-
-    fn add(&mut self, collections: u64, lag: u64) {
-        self.collections += collections;
-        self.lag_records += lag;
-    }
 }
 
 #[derive(Clone)]
@@ -387,6 +353,9 @@ impl StatsCollector {
         Stats {
             ready: readiness == Readiness::Ready,
             status: readiness.describe(),
+            is_current,
+            totals_age_seconds: stats.totals_measured_at.map(|time| time.elapsed().as_secs_f64()),
+            serves_chroma: self.state.config.chroma_sysdb.is_some(),
             version: env!("CARGO_PKG_VERSION"),
             certificate_expiry_seconds: self
                 .credentials
@@ -401,6 +370,7 @@ impl StatsCollector {
             streams: metrics.open_streams(),
             requests: metrics.total_requests.load(Ordering::Relaxed),
             failed_requests: metrics.failed_requests.load(Ordering::Relaxed),
+            appended_records: metrics.appended_records.load(Ordering::Relaxed),
             memory_bytes: process_bytes("VmRSS:"),
             anonymous_memory_bytes: process_bytes("RssAnon:"),
             ..stats

@@ -240,6 +240,9 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
             assert_handled(client.advance_cursor(cursor.clone()).await);
             assert_handled(client.rollback_cursor(cursor).await);
         }
+        let record = v1::get_ages_request::Record { collection: id.clone(), log_offset: n };
+        client.get_ages(v1::GetAgesRequest { records: vec![record.clone()] }).await.unwrap();
+        client.get_ages(v1::GetAgesRequest { records: vec![record; 1_001] }).await.unwrap_err();
         let backlogs = v1::ListBacklogsRequest { cursor: "c".into(), min_records: n };
         assert_handled(client.list_backlogs(backlogs).await);
         let purge = v1::PurgeRequest { collection: id.clone(), bound: Some(Bound::UptoSeqId(n)) };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 
 use serde_json::{Value, json};
@@ -11,6 +12,17 @@ use stratalog_service::v1::SubmitRequest;
 use testkit::wait_until;
 
 use crate::support::*;
+
+/// Returns the data of the status page, once the backend has answered in time.
+fn status_json(status: SocketAddr) -> Value {
+    let mut stats = Value::Null;
+    wait_until("the statistics are current", || {
+        let response = http_get(status, "/status.json");
+        stats = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+        stats["is_current"] == true
+    });
+    stats
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_and_status_page_report_activity() {
@@ -117,9 +129,11 @@ async fn lag_of_log_wide_cursor_includes_collections_that_lack_it() {
         ingest.submit_embeddings(name, &vec![OperationRecord::delete("a"); count]).unwrap()
     };
     let cursors_on_page = || {
-        let response = http_get(status, "/status.json");
-        let (_, body) = response.split_once("\r\n\r\n").unwrap();
-        serde_json::from_str::<Value>(body).unwrap()["cursors"].take()
+        let mut cursors = status_json(status)["cursors"].take();
+        for cursor in cursors.as_object_mut().unwrap().values_mut() {
+            assert!(cursor.as_object_mut().unwrap().remove("lag_seconds").unwrap().as_f64() > Some(0.0));
+        }
+        cursors
     };
     drop(ingest.subscribe_all(Start::cursor("indexer"), |_, _| Ok(())).unwrap());
 
@@ -154,6 +168,43 @@ async fn lag_of_log_wide_cursor_includes_collections_that_lack_it() {
     assert!(ingest.retire_cursor("indexer").unwrap());
     assert!(!current_metrics(status).contains("indexer"));
     assert_eq!(cursors_on_page(), json!({ "audit": audit }));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stuck_tenant_is_named_until_it_is_consumed() {
+    let mut service = TestServer::with_config(enable_status).await;
+    let status = service.status_address.unwrap();
+    let client = connect(service.address);
+    let lag_seconds = |cursor: &str| -> f64 {
+        let series = format!("stratalog_cursor_lag_seconds{{name=\"{cursor}\"}} ");
+        current_metrics(status).lines().find_map(|line| line.strip_prefix(&series)).unwrap().parse().unwrap()
+    };
+    // Neither of Chroma's cursors belongs to a consumer.
+    service.push(&new_id(), 2).await.unwrap();
+    let tenants = Vec::from_iter((0..12).map(|n| format!("tenant-{n}")));
+    let mut seq_ids = Vec::new();
+    for tenant in &tenants {
+        client.collection(tenant).cursor("indexer").open().unwrap();
+        seq_ids.push(client.submit_embedding(tenant, &OperationRecord::add("a")).unwrap());
+    }
+    let consume = |n: usize| client.collection(&tenants[n]).cursor("indexer").advance(seq_ids[n]).unwrap();
+    let waiting = || {
+        let listed = status_json(status)["waiting_collections"].take();
+        Vec::from_iter(listed.as_array().unwrap().iter().map(|entry| entry["name"].clone()))
+    };
+    assert_eq!(waiting(), tenants[..10]);
+    assert_eq!(status_json(status)["appended_records"], 14);
+
+    (0..11).for_each(|n| _ = consume(n));
+    assert_eq!(waiting(), ["tenant-11"]);
+    let earlier = lag_seconds("indexer");
+    assert!(0.0 < earlier && earlier < lag_seconds("indexer"));
+
+    consume(11);
+    assert_eq!((waiting().len(), lag_seconds("indexer")), (0, 0.0));
+    assert_eq!(lag_seconds(stratalog::internal::CHROMA_RETENTION_CURSOR), 0.0);
+    client.close().unwrap();
     service.shutdown().await;
 }
 

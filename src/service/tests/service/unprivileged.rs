@@ -1,7 +1,7 @@
 //! The daemon works for a service user that owns the log directory but cannot write to its parent.
 
 use std::fs;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
 use stratalog::ingest::{Ingest, OperationRecord};
@@ -62,4 +62,40 @@ fn remote_snapshot_is_private_and_verified() {
     let error = client.snapshot(sandbox.path("backups/next")).unwrap_err().to_string();
     assert!(error.contains(SEGMENT), "{error}");
     assert_eq!(fs::read_dir(sandbox.path("backups")).unwrap().count(), 1);
+}
+
+/// Returns the error with which the daemon refuses to start in `directory`.
+fn startup_error(sandbox: &Sandbox, directory: &str) -> String {
+    let output = sandbox.command(&format!("--listen 127.0.0.1:0 --dir {directory}")).output().unwrap();
+    assert!(!output.status.success());
+    String::from_utf8(output.stderr).unwrap()
+}
+
+#[test]
+fn denied_directory_is_reported_with_both_users() {
+    let sandbox = Sandbox::new(STRATALOGD, 0o755, &["own"]);
+    let volume = sandbox.path("volume");
+    fs::create_dir(&volume).unwrap();
+    let [user, owner] = ["own", "volume"].map(|name| sandbox.path(name).metadata().unwrap().uid());
+    for mode in [0o000, 0o555] {
+        set_mode(&volume, mode);
+        for directory in ["volume", "volume/log"] {
+            let error = startup_error(&sandbox, directory);
+            assert!(error.contains(&format!("runs as user {user}, ")), "{error}");
+            assert!(error.contains(&format!("/volume belongs to user {owner} ")), "{error}");
+        }
+    }
+}
+
+#[test]
+fn volume_with_a_hidden_entry_needs_the_subdirectory_that_the_image_uses() {
+    let sandbox = Sandbox::new(STRATALOGD, 0o555, &["data", "data/.snapshot"]);
+    let error = startup_error(&sandbox, "data");
+    assert!(error.contains(".snapshot") && error.contains("subdirectory"), "{error}");
+
+    let mut words = include_str!("../../../../docs/deploy/Containerfile").split_whitespace();
+    let directory = words.find_map(|word| word.strip_prefix("STRATALOG_DIRECTORY=/")).unwrap();
+    let (_daemon, address) =
+        Daemon::spawn(&mut sandbox.command(&format!("--listen 127.0.0.1:0 --dir {directory}")));
+    submit_500(&connect(address));
 }

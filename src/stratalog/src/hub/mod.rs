@@ -43,7 +43,9 @@ pub(crate) use reports::Reporter;
 pub use reports::{Incident, ReportLimit};
 pub(crate) use state::SharedHub;
 pub(crate) use subscription::Health;
-pub use subscription::{ConsumeError, PermanentError, SubscriptionId, SubscriptionState, SubscriptionStatus};
+pub use subscription::{
+    ConsumeError, FailingBatch, PermanentError, SubscriptionId, SubscriptionState, SubscriptionStatus,
+};
 
 use crate::error::{Error, Result};
 use crate::log::{Log, LogHub};

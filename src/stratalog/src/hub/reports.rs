@@ -113,11 +113,19 @@ impl Reporter {
     }
 
     /// Reports that the new `cursor` starts after `records` purged records, if there are any, in `streams` streams.
-    pub(crate) fn report_late_start(&self, id: &SubscriptionId, stream: &StreamName, cursor: &str, records: u64, streams: usize) {
+    pub(crate) fn report_late_start(
+        &self,
+        id: &SubscriptionId,
+        stream: &StreamName,
+        cursor: &str,
+        records: u64,
+        streams: usize,
+    ) {
         if records == 0 {
             return;
         }
-        let records = if records == 1 { "1 purged record".to_owned() } else { format!("{records} purged records") };
+        let records =
+            if records == 1 { "1 purged record".to_owned() } else { format!("{records} purged records") };
         let place = match streams {
             _ if stream.id() != StreamId::ALL => format!("stream {stream}"),
             1 => "1 collection".to_owned(),
@@ -147,11 +155,25 @@ impl Reporter {
                 event!(WARN, "a subscription has failed", subscription = id, stream = stream, error = error);
             }
             Incident::Overlap => {
-                event!(WARN, "a subscription was overtaken", subscription = id, stream = stream, error = error);
+                event!(
+                    WARN,
+                    "a subscription was overtaken",
+                    subscription = id,
+                    stream = stream,
+                    error = error
+                );
             }
-            Incident::LateStart => event!(WARN, "a subscription has missed records", subscription = id, reason = error),
+            Incident::LateStart => {
+                event!(WARN, "a subscription has missed records", subscription = id, reason = error)
+            }
             Incident::Stop => {
-                event!(ERROR, "a subscription has stopped", subscription = id, stream = stream, error = error);
+                event!(
+                    ERROR,
+                    "a subscription has stopped",
+                    subscription = id,
+                    stream = stream,
+                    error = error
+                );
             }
         }
         if let Some(hook) = self.hook {

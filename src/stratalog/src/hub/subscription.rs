@@ -1,6 +1,8 @@
 //! A subscription's identity, callback, progress and status.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use std::{fmt, iter};
 
 use super::delivery::Outcome;
@@ -142,6 +144,14 @@ pub struct SubscriptionStatus {
     pub log_offset: LogOffset,
     /// The number of committed records in the range that remain to be consumed, computed from log offsets.
     pub lag_records: u64,
+    /// The age of the oldest of those records, or zero if there is none.
+    ///
+    /// It is measured on the system clock of the log or its database, and is zero while that clock is behind the record's
+    /// timestamp. If corruption hides the timestamp, the record counts as written in 1970, so that its consumer cannot
+    /// look healthy.
+    pub lag_time: Duration,
+    /// The batch that the callback has last failed to consume, until the subscription makes progress.
+    pub failing_batch: Option<FailingBatch>,
     /// The total number of records consumed.
     pub delivered: u64,
     /// The total number of failed callbacks, reads, cursor updates and purges.
@@ -153,6 +163,26 @@ pub struct SubscriptionStatus {
     pub waiting_for_worker: bool,
 }
 
+/// The records of a batch that a callback has failed to consume. To see them, pass either range to a read of their stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FailingBatch {
+    /// The SeqIds of the first and the last record. Those in between can also belong to other streams.
+    pub seq_ids: RangeInclusive<SeqId>,
+    /// The log offsets of the records.
+    pub log_offsets: RangeInclusive<LogOffset>,
+}
+
+impl FailingBatch {
+    fn of(records: &[Record]) -> Option<Self> {
+        let (first, last) = records.first().zip(records.last())?;
+        Some(FailingBatch {
+            seq_ids: first.seq_id..=last.seq_id,
+            log_offsets: first.log_offset..=last.log_offset,
+        })
+    }
+}
+
 /// The part of a subscription's status that needs no access to the log.
 #[derive(Default)]
 pub(crate) struct Health {
@@ -160,6 +190,7 @@ pub(crate) struct Health {
     pub(crate) trouble: Option<SubscriptionState>,
     /// The cause of the trouble.
     pub(crate) error: Option<String>,
+    pub(crate) failing_batch: Option<FailingBatch>,
     pub(crate) waiting_for_worker: bool,
 }
 
@@ -254,6 +285,7 @@ struct Progress {
     consecutive_failures: u32,
     tailing: bool,
     last_error: Option<String>,
+    failing_batch: Option<FailingBatch>,
     /// The error of the last purge, if it failed.
     purge_error: Option<String>,
 }
@@ -437,12 +469,18 @@ impl Subscription {
         progress.delivered += records as u64;
         progress.log_offset = Some(last.log_offset);
         progress.consecutive_failures = 0;
+        progress.failing_batch = None;
         progress.tailing &= !has_more;
         if self.cursor().is_some() {
             progress.save.consume(self.position().next(), last.seq_id);
         }
         // Publish the position last, so that a thread waiting for it sees the updated counters.
         self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
+    }
+
+    /// Records that the callback has failed to consume `records`.
+    pub(super) fn record_failing_batch(&self, records: &[Record]) {
+        self.progress.lock().failing_batch = FailingBatch::of(records);
     }
 
     /// Records that the stream has no unconsumed records through `upto`.
@@ -562,9 +600,10 @@ impl Subscription {
             (None, Some(error)) => (Some(SubscriptionState::Retrying), Some(error.clone())),
             (None, None) => (None, None),
         };
-        Health { trouble, error, waiting_for_worker }
+        Health { trouble, error, failing_batch: progress.failing_batch.clone(), waiting_for_worker }
     }
 
+    /// Returns the status, except for the lag in time, which the hub looks up for many subscriptions at once.
     pub(super) fn status(
         &self,
         feed: &dyn Feed,
@@ -593,6 +632,8 @@ impl Subscription {
             seq_id,
             log_offset,
             lag_records,
+            lag_time: Duration::ZERO,
+            failing_batch: progress.failing_batch,
             delivered: progress.delivered,
             failures: progress.failures,
             last_error: progress.last_error,

@@ -143,7 +143,8 @@ pub struct Changes {
 /// ```
 pub fn materialize(records: &[LogRecord], stored: impl IntoIterator<Item = Row>) -> Result<Changes> {
     if !records.is_sorted_by(|earlier, later| earlier.seq_id < later.seq_id) {
-        let message = "cannot materialize records whose SeqIds do not increase; pass them in the order of the log";
+        let message =
+            "cannot materialize records whose SeqIds do not increase; pass them in the order of the log";
         return Err(Error::Invalid(message.to_owned()));
     }
     let mut rows = index_rows(stored)?;

@@ -36,6 +36,7 @@ mod cursor;
 mod handle;
 #[cfg(feature = "json")]
 pub(crate) mod json;
+pub(crate) mod lag;
 mod materialize;
 mod operations;
 mod options;

@@ -17,6 +17,7 @@ pub use crate::ingest::admin::IngestAdmin;
 pub use crate::ingest::backend::*;
 #[cfg(feature = "json")]
 pub use crate::ingest::json::{parse_metadata, write_metadata};
+pub use crate::ingest::lag::Lag;
 pub use crate::log::CommitObserver;
 pub use crate::log::cancellation::Cancellation;
 pub use crate::log::deferred::{as_waker, check_not_in_waker};

@@ -20,7 +20,8 @@ fn logged(records: impl IntoIterator<Item = OperationRecord>) -> Vec<LogRecord> 
     let entry = |(n, record): (u64, OperationRecord)| {
         let mut payload = Vec::new();
         record.encode_into(&mut payload).unwrap();
-        LogRecord::decode(Record::new(SeqId(n + 1), StreamId::from_u128(1), LogOffset(n), 0, payload.into())).unwrap()
+        LogRecord::decode(Record::new(SeqId(n + 1), StreamId::from_u128(1), LogOffset(n), 0, payload.into()))
+            .unwrap()
     };
     (1..).zip(records).map(entry).collect()
 }
@@ -48,8 +49,16 @@ fn random_histories_end_as_in_chroma() {
             assert!(store.keys().eq(expected.keys()), "{line}");
             for (row, expected) in store.into_values().zip(expected.values()) {
                 let fields = json!([row.embedding.unwrap().to_vec(), row.document, row.uri]);
-                assert_eq!(fields, json!([expected["embedding"], expected["document"], expected["uri"]]), "{line}");
-                assert_eq!(row.metadata, parse_metadata(&expected["metadata"].to_string()).unwrap(), "{line}");
+                assert_eq!(
+                    fields,
+                    json!([expected["embedding"], expected["document"], expected["uri"]]),
+                    "{line}"
+                );
+                assert_eq!(
+                    row.metadata,
+                    parse_metadata(&expected["metadata"].to_string()).unwrap(),
+                    "{line}"
+                );
             }
         }
     }
@@ -138,7 +147,9 @@ fn only_changed_rows_are_returned() {
 #[test]
 fn row_without_an_embedding_can_get_one_later() {
     let notes = Ingest::ephemeral().unwrap().collection("notes");
-    notes.append([OperationRecord::add("a").document("text"), OperationRecord::update("a").embedding([7])]).unwrap();
+    notes
+        .append([OperationRecord::add("a").document("text"), OperationRecord::update("a").embedding([7])])
+        .unwrap();
     let records: Vec<_> = notes.read(..).unwrap().map(Result::unwrap).collect();
     let store = apply(Store::new(), &records[..1]);
     assert_eq!(store["a"].embedding, None);

@@ -43,6 +43,7 @@ mod conditions;
 mod cursors;
 mod deletions;
 mod delivery;
+mod lag;
 mod lifecycle;
 mod lists;
 mod offsets;
@@ -360,6 +361,10 @@ cases! { $
         deleted_collection_accepts_new_records
         deleted_collection_is_not_listed [restarts]
         purges_survive_restart [restarts]
+    }
+    lag {
+        age_is_that_of_the_first_unpurged_record
+        status_has_the_lag_in_time_and_the_failing_batch
     }
     deletions {
         deletion_stops_idle_subscription

@@ -10,7 +10,7 @@ use serde_json::json;
 use stratalog::ingest::{CollectionInfo, Ingest, IngestStatus};
 use stratalog::{Cursor, ErrorKind, StreamId};
 
-use super::cursors::LogWideCursor;
+use super::cursors::{LogWideCursor, OldestBacklog};
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity, table};
@@ -41,6 +41,7 @@ struct Report<'a> {
     args: &'a Args,
     location: String,
     status: IngestStatus,
+    oldest_backlog: Option<OldestBacklog>,
     log_wide_cursors: Vec<LogWideCursor>,
     collections: Vec<CollectionInfo>,
     names: Names,
@@ -81,13 +82,16 @@ impl<'a> Report<'a> {
         // Cursors are read after purge points, so that one that has just advanced does not look overrun.
         let status = log.status()?;
         let may_have_gaps = args.collections && status.copy_of.is_some();
+        let names = Names::of(&collections);
+        let lags = log.admin().lags(&status.cursors, &collections)?;
         Ok(Report {
             args,
             readable: if may_have_gaps { count_readable(log, &collections)? } else { BTreeMap::new() },
             location: target.describe(log),
-            log_wide_cursors: LogWideCursor::list(log, &status.cursors)?,
+            oldest_backlog: OldestBacklog::of(&lags, &names),
+            log_wide_cursors: LogWideCursor::list(log, &status.cursors, &lags, &names)?,
             status,
-            names: Names::of(&collections),
+            names,
             collections,
             directory,
             sizes: if args.collections { log.collection_sizes()? } else { BTreeMap::new() },
@@ -146,6 +150,7 @@ impl Serialize for Report<'_> {
         if let Some(version) = &status.service_version {
             object["service_version"] = version.as_str().into();
         }
+        object["oldest_backlog"] = json!(self.oldest_backlog);
         object["log_wide_cursors"] = json!(self.log_wide_cursors);
         object["overrun_cursors"] = json!(self.overrun_cursors());
         object["purge_points"] = purge_points.collect();
@@ -170,6 +175,9 @@ impl fmt::Display for Report<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { status, collections, names, .. } = self;
         row(f, "log", &self.location)?;
+        if let Some(oldest) = &self.oldest_backlog {
+            row(f, "oldest lag", oldest.to_string())?;
+        }
         if let Some(version) = &status.service_version {
             row(f, "service", format!("stratalogd {version}"))?;
         }

@@ -30,7 +30,9 @@ pub(super) fn load_cursor(
     let stored = log.collection(stream).cursors()?.into_iter().find(|cursor| cursor.name == name);
     if stored.is_none() && status.purged_records() > 0 {
         let records = quantity(status.purged_records(), "purged record");
-        output::note(format_args!("the new cursor {name:?} starts after {records}, which it will never receive"));
+        output::note(format_args!(
+            "the new cursor {name:?} starts after {records}, which it will never receive"
+        ));
     }
     Ok(stored.unwrap_or_else(|| Cursor::new(stream, name, seq_id, log_offset)))
 }

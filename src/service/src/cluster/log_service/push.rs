@@ -40,6 +40,7 @@ pub(super) async fn push(cluster: &Arc<Cluster>, request: PushLogsRequest) -> Rp
     };
     drop(lock);
     let appended = pending.await.map_err(|error| push_error(state, &error))?;
+    state.metrics.record_append(&appended);
     if let Some(history) = history {
         cluster.fences.confirm(id, appended, history).await?;
     }

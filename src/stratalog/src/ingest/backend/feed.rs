@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::combiner::Combiner;
 use super::{
@@ -96,6 +97,10 @@ impl Feed for CachedFeed {
         let requests: Vec<_> = streams.iter().copied().map(PageRequest::status).collect();
         let pages = answer_all(&requests, |list| self.backend.read_many(list, PageLimits::SCAN))?;
         pages.into_iter().map(|page| Ok(newest(&page?.collection.status).unwrap_or_default())).collect()
+    }
+
+    fn ages(&self, records: &[(StreamId, LogOffset)]) -> Result<Vec<Duration>> {
+        self.backend.ages(records)
     }
 
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {

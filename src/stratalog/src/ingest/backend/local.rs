@@ -262,6 +262,10 @@ impl Backend for LocalBackend {
         self.log.backlogs(name, min_records)
     }
 
+    fn ages(&self, records: &[(StreamId, LogOffset)]) -> Result<Vec<Duration>> {
+        backlog::ages(&self.engine().source, records)
+    }
+
     fn lagging(&self, name: &str) -> Result<Vec<(Backlog, Attributes)>> {
         let backlogs = backlog::backlogs(&self.engine().source, name, 1, true)?;
         Ok(backlogs

@@ -300,6 +300,13 @@ pub trait Backend: Send + Sync {
     /// Lists the collections with at least `min_records` records after the named cursor.
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>>;
 
+    /// Returns, for each log offset, how long ago the collection's first unpurged record at or after it was appended.
+    ///
+    /// An age is measured on the clock that has stamped the record. It is zero if there is no such record, or if the clock
+    /// has gone back. A record whose timestamp is unreadable dates from the Unix epoch. This must not read whole batches,
+    /// and makes no request for an empty list.
+    fn ages(&self, records: &[(StreamId, LogOffset)]) -> Result<Vec<Duration>>;
+
     /// Lists the collections that have the named cursor and records after it, with their attributes. The cost must
     /// not depend on the other collections. Unsupported by default.
     fn lagging(&self, _name: &str) -> Result<Vec<(Backlog, Attributes)>> {

@@ -39,7 +39,7 @@ impl Member {
             Err(Failure { error, retry_at, .. }) => Health {
                 trouble: Some(retry_at.map_or(SubscriptionState::Stopped, |_| SubscriptionState::Retrying)),
                 error: Some(error.to_string()),
-                waiting_for_worker: false,
+                ..Health::default()
             },
         }
     }

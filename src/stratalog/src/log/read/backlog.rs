@@ -1,9 +1,11 @@
 //! Finds the streams that have records after a cursor.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, StreamId};
+use crate::log::read::locate::timestamp_at;
 use crate::log::read::reader::Reader;
 use crate::log::read::source::RecordSource;
 
@@ -21,7 +23,7 @@ pub struct Backlog {
     pub records: u64,
     /// The log offset of the first unprocessed record.
     pub first_log_offset: LogOffset,
-    /// The timestamp of that record in microseconds since the Unix epoch, or 0 if the record is unreadable.
+    /// The timestamp of that record in microseconds since the Unix epoch, or 0 if it cannot be read.
     pub first_unix_micros: i64,
 }
 
@@ -40,10 +42,33 @@ pub(crate) fn count(source: &RecordSource, stream: StreamId, name: &str) -> u64 
     last_offset.saturating_sub(source.metadata.consumed_point(stream, name).log_offset)
 }
 
-/// Counts the records after the cursor `name` in all streams, including those that lack it.
+/// Returns the number of records after the cursor `name`, and the age of the first one.
 #[cfg(feature = "metrics")]
-pub(crate) fn total(source: &Arc<RecordSource>, name: &str) -> u64 {
-    backlog_candidates(source, name, false).into_iter().map(|stream| count(source, stream, name)).sum()
+pub(crate) fn lag(source: &Arc<RecordSource>, stream: StreamId, name: &str) -> (u64, Duration) {
+    match read_backlog(source, stream, name, 1) {
+        Ok(Some(backlog)) => {
+            (backlog.records, elapsed(backlog.first_unix_micros, source.store.storage().unix_micros()))
+        }
+        Ok(None) => (0, Duration::ZERO),
+        // A closed log can still count its records.
+        Err(_) => (count(source, stream, name), Duration::ZERO),
+    }
+}
+
+/// Implements [`Backend::ages`](crate::ingest::backend::Backend::ages).
+pub(crate) fn ages(source: &Arc<RecordSource>, records: &[(StreamId, LogOffset)]) -> Result<Vec<Duration>> {
+    source.check_open()?;
+    // With one reading of the clock, the order of the ages does not depend on that of the lookups.
+    let now = source.store.storage().unix_micros();
+    let age = |&(stream, offset)| {
+        Ok(first_record(source, stream, offset)?.map_or(Duration::ZERO, |(_, micros)| elapsed(micros, now)))
+    };
+    records.iter().map(age).collect()
+}
+
+/// Returns the time since a timestamp, or zero if the clock has gone back past it.
+fn elapsed(unix_micros: i64, now: i64) -> Duration {
+    Duration::from_micros(now.saturating_sub(unix_micros).try_into().unwrap_or(0))
 }
 
 /// Implements [`Log::backlogs`](crate::Log::backlogs). If `must_exist` is set, streams without the cursor are
@@ -74,24 +99,38 @@ fn read_backlog(
     if last_offset.0.saturating_sub(consumed.0) < min_records {
         return Ok(None);
     }
-    let mut reader = Reader::for_stream(Arc::clone(source), stream, &(consumed.next()..));
-    let (first_offset, unix_micros) = loop {
-        match reader.next_record() {
-            // After a concurrent purge, the reader resumes at the new purge point.
-            Err(Error::Purged { .. }) => {}
-            Err(Error::Closed) => return Err(Error::Closed),
-            // Report the backlog anyway, so that the consumer reads the record and sees the error.
-            Err(_) => break (consumed.next(), 0),
-            Ok(None) => return Ok(None),
-            Ok(Some(record)) => break (record.log_offset, record.unix_micros),
-        }
+    let Some((first_offset, unix_micros)) = first_record(source, stream, consumed.next())? else {
+        return Ok(None);
     };
     let records = last_offset.next().0.saturating_sub(first_offset.0);
     Ok((records >= min_records).then(|| Backlog::new(stream, records, first_offset, unix_micros)))
 }
 
+/// Returns the log offset and timestamp of the first unpurged record at or after `from`.
+fn first_record(
+    source: &Arc<RecordSource>,
+    stream: StreamId,
+    from: LogOffset,
+) -> Result<Option<(LogOffset, i64)>> {
+    if let Ok(Some(unix_micros)) = timestamp_at(source, stream, from.0) {
+        return Ok(Some((from, unix_micros)));
+    }
+    // Only a reader can tell why the record was not found.
+    let mut reader = Reader::for_stream(Arc::clone(source), stream, &(from..));
+    loop {
+        match reader.next_record() {
+            // After a concurrent purge, the reader resumes at the new purge point.
+            Err(Error::Purged { .. }) => {}
+            Err(Error::Closed) => return Err(Error::Closed),
+            // Report the record anyway, so that its consumer reads it and sees the error.
+            Err(_) => return Ok(Some((from, 0))),
+            Ok(record) => return Ok(record.map(|record| (record.log_offset, record.unix_micros))),
+        }
+    }
+}
+
 /// Returns a sorted superset of the streams that have records after the cursor `name`.
-fn backlog_candidates(source: &Arc<RecordSource>, name: &str, must_exist: bool) -> Vec<StreamId> {
+pub(crate) fn backlog_candidates(source: &Arc<RecordSource>, name: &str, must_exist: bool) -> Vec<StreamId> {
     let key = (name.to_owned(), must_exist);
     // Include records in flight, because their stream is not marked dirty again when they commit.
     let has_backlog = |stream: &StreamId| {

@@ -57,6 +57,31 @@ impl Located {
 /// [`Reader`](super::reader::Reader) can tell apart.
 #[inline]
 pub(super) fn locate(source: &RecordSource, stream: StreamId, log_offset: u64) -> Result<Option<Located>> {
+    locate_reading(source, stream, log_offset, Extent::Frame)
+}
+
+/// Returns the timestamp of the record that [`locate`] finds, without reading any record of its batch.
+pub(super) fn timestamp_at(source: &RecordSource, stream: StreamId, log_offset: u64) -> Result<Option<i64>> {
+    Ok(locate_reading(source, stream, log_offset, Extent::Header)?
+        .map(|found| found.frame.header.unix_micros))
+}
+
+/// How much of its frame a search reads.
+#[derive(Clone, Copy)]
+enum Extent {
+    /// The header and the table, which share a checksum.
+    Header,
+    /// What [`Located::read`] needs.
+    Frame,
+}
+
+#[inline]
+fn locate_reading(
+    source: &RecordSource,
+    stream: StreamId,
+    log_offset: u64,
+    extent: Extent,
+) -> Result<Option<Located>> {
     let control = source.metadata.read();
     let purged = control.purge_point(&stream).unwrap_or_default();
     let part = control.part(&stream, log_offset);
@@ -66,8 +91,15 @@ pub(super) fn locate(source: &RecordSource, stream: StreamId, log_offset: u64) -
     }
     loop {
         let segments = source.store.segments();
-        let search =
-            Search { source, stream: part.stream, log_offset, best: None, misses: 0, read_error: None };
+        let search = Search {
+            source,
+            stream: part.stream,
+            log_offset,
+            extent,
+            best: None,
+            misses: 0,
+            read_error: None,
+        };
         match search.run(&segments, purged.seq) {
             // Compaction merged one of the segments, so retry with the current list.
             Err(error) if error.is_not_found() && source.any_replaced(&segments)? => {}
@@ -81,6 +113,7 @@ struct Search<'a> {
     /// The stream whose frames store the record.
     stream: StreamId,
     log_offset: u64,
+    extent: Extent,
     /// The position of the newest batch so far that starts at or before `log_offset`.
     best: Option<(Arc<OpenSegment>, u64)>,
     /// The number of segments so far that had no record of the stream.
@@ -146,10 +179,16 @@ impl Search<'_> {
     #[inline]
     fn load(&mut self) -> Result<Option<Located>> {
         let Some((open, position)) = self.best.take() else { return Ok(None) };
-        open.request_frames(&[position]);
         let mut view = View::random_access();
-        open.fill_header(&mut view, position)?;
-        let Ok(frame) = open.frame_at(&mut view, position)? else { return Ok(None) };
+        let frame = match self.extent {
+            Extent::Header => open.header_at(&mut view, position)?.map(|header| Frame { header, position }),
+            Extent::Frame => {
+                open.request_frames(&[position]);
+                open.fill_header(&mut view, position)?;
+                open.frame_at(&mut view, position)?
+            }
+        };
+        let Ok(frame) = frame else { return Ok(None) };
         let index = self.log_offset.wrapping_sub(frame.header.first_log_offset);
         let is_match = frame.header.is_batch_of(&self.stream) && index < frame.header.count.into();
         Ok(is_match.then_some(Located { open, view, frame, index }))

@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, Timespec, Timest
 use rustix::io::{Errno, retry_on_intr};
 
 use super::file_system::FileSystem;
-use super::permissions::Permissions;
+use super::permissions::{Permissions, explain_denial};
 use crate::error::{Error, Result};
 use crate::storage::descriptors::avoid_standard_descriptors;
 use crate::storage::location::check_is_path;
@@ -51,7 +51,9 @@ impl Directory {
         }
         let missing: Vec<&Path> =
             path.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect();
-        fs::create_dir_all(path).map_err(|e| Error::io("create directory", path.display().to_string(), e))?;
+        fs::create_dir_all(path).map_err(|e| {
+            Error::io("create directory", path.display().to_string(), explain_denial(e, path))
+        })?;
         let directory = Self::open(path)?;
         // A new directory is durable once its parent is synced. An existing empty one is treated as new,
         // since its creator may have been killed before syncing.
@@ -91,7 +93,7 @@ impl Directory {
         let absolute_path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let display_path = absolute_path.display().to_string();
         let handle = avoid_standard_descriptors(|| File::open(path))
-            .map_err(|e| Error::io("open directory", &display_path, e))?;
+            .map_err(|e| Error::io("open directory", &display_path, explain_denial(e, path)))?;
         let metadata = handle.metadata().map_err(|e| Error::io("stat", &display_path, e))?;
         if !metadata.is_dir() {
             return Err(Error::NotALog { directory: display_path, found: "a file".into() });

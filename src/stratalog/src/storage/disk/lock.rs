@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::io::{pread, retry_on_intr};
 
 use super::directory::Directory;
-use super::permissions::Permissions;
+use super::permissions::{Permissions, explain_denial};
 use crate::error::{Error, Result};
 use crate::storage::atomic_file::REMOVED_PREFIX;
 use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, NAME, Token};
@@ -133,7 +133,7 @@ impl DirectoryLock {
     fn acquire(directory: &Directory, process: ProcessGuard) -> Result<Self> {
         let io_error = |operation| {
             let file = format!("{}/{NAME}", directory.display_path());
-            move |e| Error::io(operation, file, e)
+            move |e| Error::io(operation, file, explain_denial(e, &directory.path().join(NAME)))
         };
         let directory_lock = directory
             .handle_for_lock()

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{self, Path, PathBuf};
 
 /// The owner, group and mode of a file or directory.
 #[derive(Debug, Clone, Copy)]
@@ -14,8 +15,11 @@ pub(crate) struct Permissions {
 
 impl Permissions {
     pub(crate) fn from_file(file: &File) -> io::Result<Self> {
-        let metadata = file.metadata()?;
-        Ok(Permissions { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() & 0o7777 })
+        Ok(Permissions::of(&file.metadata()?))
+    }
+
+    fn of(metadata: &fs::Metadata) -> Self {
+        Permissions { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() & 0o7777 }
     }
 
     /// Returns the permissions of `file` if this process runs as root and the file belongs to another user.
@@ -44,6 +48,34 @@ impl Permissions {
     pub(super) fn allows_link_to(self, file: &File) -> io::Result<bool> {
         Ok(!rustix::process::geteuid().is_root() || file.metadata()?.uid() == self.uid)
     }
+}
+
+/// The cause of an I/O error for a path that this process may not use.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this process runs as user {user}, and {} belongs to user {} and group {}, with mode {:o} (run as the log's owner, \
+     or give user {user} a directory of its own)",
+    path.display(), found.uid, found.gid, found.mode
+)]
+struct Denied {
+    user: u32,
+    path: PathBuf,
+    found: Permissions,
+    source: io::Error,
+}
+
+/// If access to `path` was denied, adds the process's user and the owner of the path or of its nearest visible ancestor.
+/// A container often runs as a user whom its operator has never heard of.
+pub(super) fn explain_denial(source: io::Error, path: &Path) -> io::Error {
+    if source.kind() != ErrorKind::PermissionDenied {
+        return source;
+    }
+    let path = path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let visible =
+        path.ancestors().find_map(|path| Some((path.to_owned(), Permissions::of(&path.metadata().ok()?))));
+    let Some((path, found)) = visible else { return source };
+    let user = rustix::process::geteuid().as_raw();
+    io::Error::new(ErrorKind::PermissionDenied, Denied { user, path, found, source })
 }
 
 /// Returns false if a call failed for lack of privileges, because the file system has no owners or modes, or

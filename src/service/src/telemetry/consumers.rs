@@ -1,0 +1,120 @@
+//! How far the consumers are behind, in records and in time.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
+
+use serde::Serialize;
+use stratalog::ingest::CollectionInfo;
+use stratalog::internal::{CHROMA_RETENTION_CURSOR, Lag};
+use stratalog::{Cursor, LogOffset, StreamId};
+
+/// The maximum number of cursor names to report. Those with the least lag are combined under [`OTHER_CURSORS`].
+const MAX_CURSOR_NAMES: usize = 200;
+const OTHER_CURSORS: &str = "(other)";
+const MAX_WAITING_COLLECTIONS: usize = 10;
+
+/// Totals over all cursors that share a name.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct CursorStats {
+    /// The number of collections whose purges the cursor holds back.
+    pub(super) collections: u64,
+    /// The number of unconsumed records.
+    pub(super) lag_records: u64,
+    /// The age of the oldest unconsumed record, or 0 if there is none.
+    pub(super) lag_seconds: f64,
+    /// Whether the cursor is log-wide, in which case the totals include the collections that lack it.
+    log_wide: bool,
+}
+
+impl CursorStats {
+    /// Sums the cursors by name. The listings are not of one moment, so a cursor may be outside the log offsets of its
+    /// collection, or the collection may be missing.
+    pub(super) fn by_name(
+        cursors: &[Cursor],
+        collections: &[CollectionInfo],
+        lags: &[Lag<'_>],
+    ) -> BTreeMap<String, CursorStats> {
+        let offsets: HashMap<_, _> =
+            collections.iter().map(|info| (info.id, info.status.log_offsets.clone())).collect();
+        let (log_wide, cursors): (Vec<_>, Vec<_>) =
+            cursors.iter().partition(|cursor| cursor.stream == StreamId::ALL);
+        // A log-wide cursor lags by every record, except those that a collection's own cursor has passed.
+        let whole_log = CursorStats {
+            collections: offsets.len() as u64,
+            lag_records: offsets.values().map(records).sum(),
+            lag_seconds: 0.0,
+            log_wide: true,
+        };
+        let mut consumers: BTreeMap<_, _> =
+            log_wide.into_iter().map(|cursor| (cursor.name.as_str(), whole_log.clone())).collect();
+        for cursor in cursors {
+            let Range { start, end } = offsets.get(&cursor.stream).cloned().unwrap_or_default();
+            let next = cursor.log_offset.next().max(start).min(end);
+            let stats = consumers.entry(&cursor.name).or_default();
+            if stats.log_wide {
+                stats.lag_records = stats.lag_records.saturating_sub(records(&(start..next)));
+            } else {
+                stats.collections += 1;
+                stats.lag_records += records(&(next..end));
+            }
+        }
+        for lag in lags {
+            let stats = consumers.entry(lag.cursor).or_default();
+            stats.lag_seconds = stats.lag_seconds.max(lag.age.as_secs_f64());
+        }
+        CursorStats::limit_names(consumers)
+    }
+
+    /// Keeps the names that have waited longest. Chroma's retention cursor has no age, but its many records must not
+    /// count towards [`OTHER_CURSORS`], for which the alerts make no exception.
+    fn limit_names(mut consumers: BTreeMap<&str, CursorStats>) -> BTreeMap<String, CursorStats> {
+        let retention = consumers.remove_entry(CHROMA_RETENTION_CURSOR);
+        let mut consumers = Vec::from_iter(consumers);
+        consumers.sort_by(|(_, a), (_, b)| {
+            b.lag_seconds.total_cmp(&a.lag_seconds).then(b.lag_records.cmp(&a.lag_records))
+        });
+        let mut consumers =
+            retention.into_iter().chain(consumers).map(|(name, stats)| (name.to_owned(), stats));
+        let mut totals: BTreeMap<_, _> = consumers.by_ref().take(MAX_CURSOR_NAMES).collect();
+        for (_, stats) in consumers {
+            let other = totals.entry(OTHER_CURSORS.to_owned()).or_default();
+            other.collections += stats.collections;
+            other.lag_records += stats.lag_records;
+            other.lag_seconds = other.lag_seconds.max(stats.lag_seconds);
+        }
+        totals
+    }
+}
+
+/// A collection with unconsumed records, and the cursor for which they have waited longest.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct WaitingCollection {
+    collection: String,
+    name: Option<String>,
+    cursor: String,
+    lag_records: u64,
+    lag_seconds: f64,
+}
+
+impl WaitingCollection {
+    /// Returns the first few collections in `lags`, each once.
+    pub(super) fn first_of<'a>(lags: impl Iterator<Item = &'a Lag<'a>>) -> Vec<Self> {
+        let mut listed = HashSet::new();
+        let describe = |lag: &Lag<'_>| WaitingCollection {
+            collection: lag.collection.id.to_string(),
+            name: lag.collection.name.clone(),
+            cursor: lag.cursor.to_owned(),
+            lag_records: lag.records,
+            lag_seconds: lag.age.as_secs_f64(),
+        };
+        lags.filter(|lag| listed.insert(lag.collection.id))
+            .take(MAX_WAITING_COLLECTIONS)
+            .map(describe)
+            .collect()
+    }
+}
+
+/// Returns the number of records in a range of log offsets.
+pub(super) fn records(range: &Range<LogOffset>) -> u64 {
+    range.end.0.saturating_sub(range.start.0)
+}

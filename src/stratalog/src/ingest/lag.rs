@@ -1,0 +1,87 @@
+//! Finds out how long the records behind each cursor have been waiting.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use super::CollectionInfo;
+use super::backend::{Backend, CHROMA_RETENTION_CURSOR};
+use crate::{Cursor, LogOffset, Result, StreamId};
+
+/// The number of collections to list for a log-wide cursor, among those in which it has no position yet. Listing all
+/// would take memory for every pair of a cursor and a collection.
+const MAX_UNVISITED: usize = 10;
+
+/// How far one cursor is behind in one collection.
+#[derive(Debug, Clone, Copy)]
+pub struct Lag<'a> {
+    /// The cursor's name.
+    pub cursor: &'a str,
+    /// The collection.
+    pub collection: &'a CollectionInfo,
+    /// The number of unconsumed records, which is not 0.
+    pub records: u64,
+    /// The age of the first of them.
+    pub age: Duration,
+}
+
+impl<'a> Lag<'a> {
+    /// Returns the lag of a cursor that has consumed the records up to an offset, if it has any. The age is left at zero.
+    fn after(cursor: &'a str, collection: &'a CollectionInfo, consumed: LogOffset) -> Option<Self> {
+        let unpurged = &collection.status.log_offsets;
+        let records = unpurged.end.0.saturating_sub(consumed.next().max(unpurged.start).0);
+        (records > 0).then_some(Lag { cursor, collection, records, age: Duration::ZERO })
+    }
+
+    fn first_record(&self) -> (StreamId, LogOffset) {
+        (self.collection.id, LogOffset(self.collection.status.log_offsets.end.0 - self.records))
+    }
+}
+
+/// Implements [`IngestAdmin::lags`](super::admin::IngestAdmin::lags).
+pub(super) fn list<'a>(
+    backend: &dyn Backend,
+    cursors: &'a [Cursor],
+    collections: &'a [CollectionInfo],
+) -> Result<Vec<Lag<'a>>> {
+    let by_id: HashMap<_, _> = collections.iter().map(|info| (info.id, info)).collect();
+    let consumers = cursors.iter().filter(|cursor| cursor.name != CHROMA_RETENTION_CURSOR);
+    let behind = consumers
+        .filter_map(|cursor| Lag::after(&cursor.name, by_id.get(&cursor.stream)?, cursor.log_offset));
+    let mut lags = with_ages(backend, behind.collect())?;
+    lags.extend(list_unvisited(backend, cursors, collections)?);
+    lags.sort_by_key(|lag| Reverse(lag.age));
+    Ok(lags)
+}
+
+/// Returns the oldest lags of each log-wide cursor in the collections that lack a cursor of its name.
+fn list_unvisited<'a>(
+    backend: &dyn Backend,
+    cursors: &'a [Cursor],
+    collections: &'a [CollectionInfo],
+) -> Result<Vec<Lag<'a>>> {
+    let keys = cursors.iter().map(|cursor| (cursor.stream, cursor.name.as_str()));
+    let log_wide: BTreeSet<_> =
+        keys.clone().filter(|(id, _)| *id == StreamId::ALL).map(|(_, name)| name).collect();
+    let visited: HashSet<_> = keys.filter(|(_, name)| log_wide.contains(name)).collect();
+    let lacks = |info: &CollectionInfo, name| !visited.contains(&(info.id, name));
+
+    // All cursors that a collection lacks have the same lag there, so it is looked up for only one of them.
+    let unvisited = collections.iter().filter_map(|info| {
+        Lag::after(log_wide.iter().copied().find(|name| lacks(info, *name))?, info, LogOffset(0))
+    });
+    let mut unvisited = with_ages(backend, unvisited.collect())?;
+    unvisited.sort_by_key(|lag| Reverse(lag.age));
+
+    let mut lags = Vec::new();
+    for &cursor in &log_wide {
+        let oldest = unvisited.iter().filter(|lag| lacks(lag.collection, cursor)).take(MAX_UNVISITED);
+        lags.extend(oldest.map(|lag| Lag { cursor, ..*lag }));
+    }
+    Ok(lags)
+}
+
+fn with_ages<'a>(backend: &dyn Backend, lags: Vec<Lag<'a>>) -> Result<Vec<Lag<'a>>> {
+    let ages = backend.ages(&Vec::from_iter(lags.iter().map(Lag::first_record)))?;
+    Ok(lags.into_iter().zip(ages).map(|(lag, age)| Lag { age, ..lag }).collect())
+}
