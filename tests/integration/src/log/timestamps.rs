@@ -23,10 +23,13 @@ fn check_searches(log: &Log, context: &str) {
     instants.dedup();
     let streams: Vec<_> = (0..STREAMS).map(|n| (stream(n), read_stream(log, stream(n)))).collect();
     for instant in instants {
+        // Maintenance can commit a control record at any time, which moves the end of the log.
+        let earlier_end = log.committed().next();
         let actual = log.first_seq_id_since(instant).unwrap();
         let first = records.iter().find(|record| record.unix_micros >= instant);
-        let expected = first.map_or(log.committed().next(), |record| record.seq_id);
-        assert_eq!(actual, expected, "{context}: since {instant}");
+        let expected =
+            first.map_or(earlier_end..=log.committed().next(), |record| record.seq_id..=record.seq_id);
+        assert!(expected.contains(&actual), "{context}: since {instant}: {actual} is not in {expected:?}");
         for (id, records) in &streams {
             let actual = log.stream(*id).first_log_offset_since(instant).unwrap();
             let first = records.iter().find(|record| record.unix_micros >= instant);
@@ -122,6 +125,8 @@ fn search_tolerates_corruption() {
             log.read(..).unwrap().filter_map(Result::ok).map(|record| record.seq_id).collect();
         let check = |log: &Log, context: &str| {
             for instant in 1..=240 {
+                // Maintenance can commit a control record at any time, which moves the end of the log.
+                let earlier_end = log.committed().next();
                 let actual = log.first_seq_id_since(instant).unwrap();
                 let expected =
                     intact.iter().copied().find(|seq| seq.0 >= instant as u64).unwrap_or(SeqId(241));
