@@ -12,6 +12,7 @@ import gzip
 import json
 import math
 import signal
+import subprocess
 import time
 import uuid
 from contextlib import suppress
@@ -22,6 +23,7 @@ import lancedb
 import numpy as np
 import pyarrow as pa
 import stratalog
+from lancedb.index import BTree
 from stratalog import PermanentError, Row
 
 CURSOR = "lancedb"
@@ -31,6 +33,7 @@ TIMEOUT_SECONDS = 30
 TIMEOUT = timedelta(seconds=TIMEOUT_SECONDS)
 WRITERS = 1  # Concurrent writes to a table conflict with each other.
 WRITES_PER_OPTIMIZE = 32
+COMPACTION = {"target_rows_per_fragment": 10_000}  # By default, each run rewrites up to a million rows.
 
 SCHEMA = pa.schema(
     {
@@ -55,7 +58,7 @@ def open_store(directory):
 def open_items(database):
     table = database.create_table("items", schema=SCHEMA, exist_ok=True)
     if not table.list_indices():
-        table.create_scalar_index("key")
+        table.create_index("key", config=BTree())
     return table
 
 
@@ -87,14 +90,19 @@ def apply(database, collection, records):
     query = table.search().where(has_id(collection, set(records.ids))).select(list(Row._fields)).limit(None)
     stored = [Row(**item | {"metadata": json.loads(item["metadata"])}) for item in query.to_list(timeout=TIMEOUT)]
     upserts, deletes = stratalog.materialize(records, stored)
-    if upserts or deletes:
+    version = table.version
+    if upserts:
+        items = pa.Table.from_pylist([to_item(collection, row) for row in upserts], SCHEMA)
         merge = table.merge_insert("key").when_matched_update_all().when_not_matched_insert_all()
-        if deletes:
-            merge = merge.when_not_matched_by_source_delete(has_id(collection, deletes))
-        merge.execute(pa.Table.from_pylist([to_item(collection, row) for row in upserts], SCHEMA), timeout=TIMEOUT)
-        # Each write adds files, which slow down reads until they are merged and indexed.
-        if table.version % WRITES_PER_OPTIMIZE == 0:
-            table.optimize(cleanup_older_than=timedelta(minutes=1))
+        merge.execute(items, on_bad_vectors="null", timeout=TIMEOUT)  # A missing embedding counts as bad.
+    # The next two calls take no timeout. If we abandoned one, it could take effect after its retry.
+    if deletes:
+        table.delete(has_id(collection, deletes))
+    # Each write adds files, which slow down reads until they are merged and indexed.
+    if table.version // WRITES_PER_OPTIMIZE > version // WRITES_PER_OPTIMIZE:
+        table.optimize(cleanup_older_than=timedelta(minutes=1), compaction_options=COMPACTION)
+    # LanceDB does not sync its files, so a power cut could otherwise lose rows that the cursor has passed.
+    subprocess.run(["sync", "-f", database.uri], check=True, timeout=TIMEOUT_SECONDS)
 
 
 def search(database, collection, vector):

@@ -68,14 +68,14 @@ def rows_in_chroma(collection: Any, records: list[dict[str, Any]]) -> dict[str, 
 
 
 def test_random_histories_end_as_in_chroma() -> None:
-    client = pytest.importorskip("chromadb").EphemeralClient()
+    chromadb = pytest.importorskip("chromadb")
     lines = []
     for seed in range(1000 if FULL_SIZE else SAVED_HISTORIES):
         rng = random.Random(seed)
         history = [random_record(rng, n) for n in range(12)]
-        collection = client.create_collection(f"history-{seed}", embedding_function=None)
-        expected = rows_in_chroma(collection, history)
-        client.delete_collection(collection.name)
+        # Chroma 1.5.9 gives the metadata lists of a deleted collection to later records, so none is deleted.
+        with chromadb.EphemeralClient() as client:
+            expected = rows_in_chroma(client.create_collection(f"history-{seed}", embedding_function=None), history)
         records = logged(history)
         for size in range(1, len(records) + 1):
             store: Store = {}

@@ -163,9 +163,9 @@ fn golden_logs_use_every_code() {
         ("loss markers", [1].into()),
         ("control kinds", codes(block("format/control.rs", "enum ControlKind {"))),
         ("operations", Operation::ALL.iter().copied().map(Operation::code).collect()),
-        ("encodings", codes(block("record/codec/encode.rs", "match record.encoding {"))),
-        ("record fields", codes(block("record/codec/mod.rs", "mod flag {"))),
-        ("metadata types", codes(block("record/codec/mod.rs", "mod tag {"))),
+        ("encodings", codes(block("ingest/record/codec/encode.rs", "match record.encoding {"))),
+        ("record fields", codes(block("ingest/record/codec/mod.rs", "mod flag {"))),
+        ("metadata types", codes(block("ingest/record/codec/mod.rs", "mod tag {"))),
     ];
     assert_eq!(used.0, declared.into(), "a new code needs a new format version and a golden log");
 }

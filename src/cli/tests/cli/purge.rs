@@ -34,7 +34,7 @@ fn cursor_lifecycle() {
     let filtered = cursors("--json").json();
     let names: Vec<_> =
         filtered["cursors"].as_array().unwrap().iter().map(|cursor| &cursor["cursor"]).collect();
-    assert_eq!(names, ["indexer", "mirror"]);
+    assert_eq!(names, ["mirror", "indexer"]);
     let text = cursors("").text();
     assert_eq!(text.lines().count(), 3, "{text}");
     let text = cursors("--rollback indexer --to 2").text();

@@ -118,7 +118,7 @@ def _update(row: Row, record: LogRecord) -> Row:
 
 def _index_rows(stored: Iterable[Row]) -> dict[str, Row]:
     """Check the stored rows, and return them by ID."""
-    rows = {}
+    rows: dict[str, Row] = {}
     for row in stored:
         if not isinstance(row, Row):
             raise InvalidArgumentError(f"stored: expected an iterable of stratalog.Row, found a {type(row)} in it")

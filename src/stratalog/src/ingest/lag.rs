@@ -50,7 +50,7 @@ pub(super) fn list<'a>(
         .filter_map(|cursor| Lag::after(&cursor.name, by_id.get(&cursor.stream)?, cursor.log_offset));
     let mut lags = with_ages(backend, behind.collect())?;
     lags.extend(list_unvisited(backend, cursors, collections)?);
-    lags.sort_by_key(|lag| Reverse(lag.age));
+    lags.sort_by_key(|lag| Reverse((lag.age, lag.records)));
     Ok(lags)
 }
 

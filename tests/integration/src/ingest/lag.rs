@@ -65,6 +65,8 @@ fn ages_cost_no_read_for_idle_collections_and_only_a_header_for_others() {
     assert_eq!(storage.count(|| assert_eq!(lags(&ingest), [])), 0);
 
     ingest.submit_embeddings("lagging", &batch).unwrap();
+    // The first read of any stream adds the new frames to the index of the active segment.
+    ingest.collection("idle-0").last_record().unwrap();
     let scrape = storage.count(|| assert_eq!(lags(&ingest).len(), 1));
     let poll = storage.count(|| assert_eq!(ingest.backlogs("indexer", 1).unwrap().len(), 1));
     assert!((1..5_000).contains(&scrape) && (1..5_000).contains(&poll), "{scrape} and {poll} bytes");
