@@ -80,6 +80,8 @@ def to_item(collection, row):
 
 def check(record):
     """Reject a record that LanceDB can never accept, whichever batch it arrives in."""
+    if record.operation == "delete":  # Only its ID counts.
+        return
     vector = record.embedding
     if vector is not None and (len(vector) != DIMENSIONS or not np.isfinite(vector).all()):
         raise PermanentError(f"the embedding must have {DIMENSIONS} finite numbers")
@@ -139,7 +141,7 @@ def main():
     else:
         ingest = stratalog.Ingest.open(args.log, max_callback_threads=WRITERS)
 
-    with ingest, subscribe(ingest, database) as consumer, suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt), ingest, subscribe(ingest, database) as consumer:
         while not args.sample:
             time.sleep(1)
         with gzip.open(args.sample) as lines:

@@ -13,12 +13,13 @@ import gzip
 import json
 import math
 import signal
+import socket
+import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import numpy as np
-import psycopg
 import stratalog
 from pgvector import Vector
 from pgvector.psycopg import register_vector
@@ -26,22 +27,23 @@ from psycopg_pool import ConnectionPool
 from stratalog import PermanentError, Row
 
 CURSOR = "pgvector"
+TABLE = "items"
 DEAD_LETTERS = "dead-letters"
 DIMENSIONS = 384
 TIMEOUT_SECONDS = 30
 CONNECTIONS = 4
 
 SCHEMA = f"""
-    select pg_advisory_xact_lock(hashtext('items'));
+    select pg_advisory_xact_lock(hashtext('{TABLE}'));
     create extension if not exists vector;
-    create table if not exists items (
+    create table if not exists {TABLE} (
         collection text, id text, seq_id bigint not null, embedding vector({DIMENSIONS}),
         document text, uri text, metadata jsonb not null, primary key (collection, id));
-    create index if not exists items_embedding on items using hnsw (embedding vector_cosine_ops)"""
-SELECT = "select id, seq_id, embedding, document, uri, metadata from items where collection = %s and id = any(%s)"
-DELETE = "delete from items where collection = %s and id = any(%s)"
-UPSERT = """
-    insert into items values (%s, %s, %s, %s, %s, %s, %s) on conflict (collection, id) do update
+    create index if not exists {TABLE}_embedding on {TABLE} using hnsw (embedding vector_cosine_ops)"""
+SELECT = f"select {', '.join(Row._fields)} from {TABLE} where collection = %s and id = any(%s)"
+DELETE = f"delete from {TABLE} where collection = %s and id = any(%s)"
+UPSERT = f"""
+    insert into {TABLE} values (%s, %s, %s, %s, %s, %s, %s) on conflict (collection, id) do update
     set seq_id = excluded.seq_id, embedding = excluded.embedding, document = excluded.document,
         uri = excluded.uri, metadata = excluded.metadata"""
 
@@ -53,27 +55,42 @@ def open_store(url):
         connection.execute(f"set statement_timeout = '{TIMEOUT_SECONDS}s'")
         connection.execute(f"set idle_in_transaction_session_timeout = '{TIMEOUT_SECONDS}s'")
         connection.execute("set hnsw.iterative_scan = strict_order")  # All collections share the index.
-        if connection.execute("select to_regclass('items')").fetchone() == (None,):
+        if connection.execute("select to_regclass(%s)", [TABLE]).fetchone() == (None,):
             connection.execute(SCHEMA)
         register_vector(connection)
         connection.commit()
 
-    # These limits end a call to a server that has disappeared from the network.
+    # These limits end the setup of a connection to a server that has disappeared from the network.
     limits = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000}
     return ConnectionPool(
         url, min_size=CONNECTIONS, kwargs=limits, configure=configure, timeout=5, reconnect_timeout=5, open=True
     )
 
 
-def check(record):
+@contextmanager
+def transaction(pool):
+    """Run a transaction, and cut its connection at the timeout. A server that hangs cannot enforce its own."""
+    with pool.connection() as connection, socket.socket(fileno=socket.dup(connection.fileno())) as link:
+        timer = threading.Timer(TIMEOUT_SECONDS, link.shutdown, [socket.SHUT_RDWR])
+        timer.start()
+        try:
+            with connection.transaction():
+                yield connection
+        finally:
+            timer.cancel()
+
+
+def check(collection, record):
     """Reject a record that PostgreSQL can never accept, whichever batch it arrives in."""
+    if len(record.id.encode()) > 2000 or "\0" in collection + record.id:
+        raise PermanentError("the ID is too long for the primary key, or the key contains NUL")
+    if record.operation == "delete":  # Only its ID counts.
+        return
     vector = record.embedding
     if vector is not None and (len(vector) != DIMENSIONS or not np.isfinite(vector).all()):
         raise PermanentError(f"the embedding must have {DIMENSIONS} finite numbers")
-    if len(record.id.encode()) > 2000:
-        raise PermanentError("the ID is too long for the primary key")
     try:
-        text = to_json([record.id, record.document, record.uri, record.metadata])
+        text = to_json([record.document, record.uri, record.metadata])
     except ValueError as error:
         raise PermanentError("the metadata must not contain NaN or infinity") from error
     if r"\u0000" in text.replace(r"\\", ""):
@@ -81,24 +98,21 @@ def check(record):
 
 
 def apply(pool, collection, records):
-    try:
-        with pool.connection() as connection, connection.cursor(binary=True) as cursor:
-            # An attempt that has timed out or was killed may still be committing, so wait for that.
-            cursor.execute("select pg_advisory_xact_lock(hashtext('items'), hashtext(%s))", [collection])
-            # A prepared statement could keep a plan from when the table was small, and scan it.
-            stored = [Row(*row) for row in cursor.execute(SELECT, [collection, records.ids], prepare=False)]
-            upserts, deletes = stratalog.materialize(records, stored)
-            cursor.execute(DELETE, [collection, deletes], prepare=False)
-            rows = [row._replace(metadata=to_json(row.metadata)) for row in upserts]
-            cursor.executemany(UPSERT, [(collection, *row) for row in rows])
-    except psycopg.DataError as error:
-        raise PermanentError(str(error)) from error
+    with transaction(pool) as connection, connection.cursor(binary=True) as cursor:
+        # An attempt that has timed out or was killed may still be committing, so wait for that.
+        cursor.execute("select pg_advisory_xact_lock(hashtext(%s), hashtext(%s))", [TABLE, collection])
+        # A prepared statement could keep a plan from when the table was small, and scan it.
+        stored = [Row(*row) for row in cursor.execute(SELECT, [collection, records.ids], prepare=False)]
+        upserts, deletes = stratalog.materialize(records, stored)
+        cursor.execute(DELETE, [collection, deletes], prepare=False)
+        rows = [row._replace(metadata=to_json(row.metadata)) for row in upserts]
+        cursor.executemany(UPSERT, [(collection, *row) for row in rows])
 
 
 def search(pool, collection, vector):
-    query = """select id from items where collection = %s and embedding is not null
+    query = f"""select id from {TABLE} where collection = %s and embedding is not null
         order by embedding <=> %s limit 3"""
-    with pool.connection() as connection:
+    with transaction(pool) as connection:
         return [id for (id,) in connection.execute(query, [collection, Vector(vector)])]
 
 
@@ -106,7 +120,7 @@ def subscribe(ingest, pool):
     def consume(collection, records):
         if collection != DEAD_LETTERS:
             for record in records:
-                check(record)
+                check(str(collection), record)
             apply(pool, str(collection), records)
 
     def dead_letter(collection, record, error):
@@ -130,7 +144,7 @@ def main():
     else:
         ingest = stratalog.Ingest.open(args.log, max_callback_threads=CONNECTIONS)
 
-    with pool, ingest, subscribe(ingest, pool) as consumer, suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt), pool, ingest, subscribe(ingest, pool) as consumer:
         while not args.sample:
             time.sleep(1)
         with gzip.open(args.sample) as lines:

@@ -14,9 +14,10 @@ import gzip
 import json
 import math
 import signal
+import threading
 import time
 import uuid
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import cache
 
 import numpy as np
@@ -30,6 +31,7 @@ DEAD_LETTERS = "dead-letters"
 DIMENSIONS = 384
 TIMEOUT_SECONDS = 30
 ITEMS = "items"
+WRITERS = 4
 
 
 def open_store(location):
@@ -44,6 +46,8 @@ def create_items(client):
         # The vector has a name, so that a point can do without it.
         vector = models.VectorParams(size=DIMENSIONS, distance=models.Distance.COSINE)
         client.create_collection(ITEMS, {"embedding": vector})
+    if client.get_collection(ITEMS).config.params.vectors["embedding"].size != DIMENSIONS:
+        raise RuntimeError(f"{ITEMS} does not have {DIMENSIONS} dimensions; use a new collection and a new cursor")
     if client.init_options["url"]:  # The local mode has no indexes.
         client.create_payload_index(ITEMS, "collection", models.KeywordIndexParams(type="keyword", is_tenant=True))
 
@@ -67,6 +71,8 @@ def to_row(point):
 
 def check(record):
     """Reject a record that Qdrant can never accept, whichever batch it arrives in."""
+    if record.operation == "delete":  # Only its ID counts.
+        return
     vector = record.embedding
     if vector is not None and (len(vector) != DIMENSIONS or not np.isfinite(vector).all()):
         raise PermanentError(f"the embedding must have {DIMENSIONS} finite numbers")
@@ -100,11 +106,14 @@ def search(client, collection, vector):
 
 
 def subscribe(ingest, client):
+    lock = nullcontext() if client.init_options["url"] else threading.Lock()  # The local mode is not thread-safe.
+
     def consume(collection, records):
         if collection != DEAD_LETTERS:
             for record in records:
                 check(record)
-            apply(client, str(collection), records)
+            with lock:
+                apply(client, str(collection), records)
 
     def dead_letter(collection, record, error):
         letter = {"id": f"{CURSOR}/{collection}/{record.seq_id}", "document": error[:1000]}
@@ -122,13 +131,12 @@ def main():
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     client = open_store(args.store)
-    threads = 4 if "://" in args.store else 1  # The local mode is not thread-safe.
     if "://" in args.log:
-        ingest = stratalog.connect(args.log, deadline=None, max_callback_threads=threads)
+        ingest = stratalog.connect(args.log, deadline=None, max_callback_threads=WRITERS)
     else:
-        ingest = stratalog.Ingest.open(args.log, max_callback_threads=threads)
+        ingest = stratalog.Ingest.open(args.log, max_callback_threads=WRITERS)
 
-    with closing(client), ingest, subscribe(ingest, client) as consumer, suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt), closing(client), ingest, subscribe(ingest, client) as consumer:
         while not args.sample:
             time.sleep(1)
         with gzip.open(args.sample) as lines:

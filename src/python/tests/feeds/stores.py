@@ -3,11 +3,13 @@
 import math
 import os
 import random
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -96,6 +98,8 @@ def test_unusual_records_are_stored_or_become_dead_letters(pipeline: Pipeline) -
                 refused.append(f"{pipeline.kind}/acme/{seq_ids[0]}")
                 del records[0]
             pipeline.expect("acme", records)
+        deletion = [{"id": "gone"}, {"id": "gone", "operation": "delete", "embedding": [], "document": "\0"}]
+        acme.append(deletion)
         acme.append([{"id": "sparse", "metadata": {"x": SparseVector([1], [0.5])}}])
         pipeline.expect("acme", [{"id": "sparse", "metadata": {"x": vars(SparseVector([1], [0.5]))}}])
     pipeline.drain()
@@ -143,3 +147,38 @@ def test_outage_adds_no_dead_letters(pipeline: Pipeline, request: pytest.Fixture
         pipeline.wait_until_consumed(consumer)
     assert pipeline.dead_letters() == [f"{pipeline.kind}/acme/{seq_ids[n]}" for n in bad]
     assert pipeline.rows() == pipeline.model
+
+
+def edited_example(kind: str, old: str, new: str) -> Any:
+    """Return the functions of an example in which a user has changed a constant."""
+    names: dict[str, Any] = {"__name__": "example"}
+    exec((EXAMPLES / f"feed_{kind}.py").read_text().replace(old, new), names)
+    return SimpleNamespace(**names)
+
+
+@each_store
+@pytest.mark.parametrize("log", ["directory"])
+def test_table_of_another_dimension_adds_no_dead_letters(pipeline: Pipeline) -> None:
+    pipeline.produce(random.Random(1), 0)
+    pipeline.drain()
+    example = edited_example(pipeline.kind, "DIMENSIONS = 384", "DIMENSIONS = 2")
+    store = example.open_store(pipeline.store)
+    with pipeline.open_log() as ingest, example.subscribe(ingest, store) as consumer:
+        ingest.collection("acme").append([{"id": "new", "embedding": [1.0, 0.0]}])
+        wait_until(lambda: any(progress.state == "retrying" for progress in consumer.status))
+    if pipeline.kind != "lancedb":
+        store.close()
+    assert pipeline.dead_letters() == []
+
+
+def test_call_to_a_frozen_postgresql_times_out(postgres: list[str]) -> None:
+    import psycopg
+
+    example = edited_example("pgvector", "TIMEOUT_SECONDS = 30", "TIMEOUT_SECONDS = 2")
+    with example.open_store(postgres[0]) as pool, ExitStack() as stack:
+        pool.wait()
+        with pytest.raises(psycopg.OperationalError), example.transaction(pool) as connection:
+            stack.callback(os.kill, connection.info.backend_pid, signal.SIGCONT)
+            os.kill(connection.info.backend_pid, signal.SIGSTOP)
+            connection.execute("select 1")
+        assert example.search(pool, "acme", embedding(1)) == []
