@@ -91,7 +91,7 @@ pub(crate) fn report(incident: Incident, id: &SubscriptionId, collection: &Strea
         Incident::CallbackFailure => return,
         Incident::LogFailure => "report_failure",
         Incident::Overlap => "report_overlap",
-        Incident::LateStart => "report_late_start",
+        Incident::LateStart | Incident::Skip => "report_missed_records",
         Incident::Stop => "report_stop",
     };
     let was_running = IS_RUNNING.replace(true);

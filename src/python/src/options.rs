@@ -74,6 +74,7 @@ pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult
         parser = parser
             .set("durability", durability, Options::durability)?
             .set("segment_bytes", plain, Options::segment_bytes)?
+            .set("max_disk_bytes", plain::<Option<u64>>, Options::max_disk_bytes)?
             .set("checkpoint_bytes", plain, Options::checkpoint_bytes)?
             .set("max_batch_records", plain, Options::max_batch_records)?
             .set("max_batch_bytes", plain, Options::max_batch_bytes)?
@@ -202,6 +203,7 @@ where
             advance.into_iter().fold(options, SubscribeOptions::advance_cursor)
         })?
         .set("purge", plain, SubscribeOptions::purge)?
+        .set("skip_purged", plain, SubscribeOptions::skip_purged)?
         .set("allow_unsynced", plain, SubscribeOptions::allow_unsynced)?
         .set("dead_letter", plain, |options, function| {
             let hook = dead_letter(function);

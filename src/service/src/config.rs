@@ -46,6 +46,9 @@ pub struct Config {
     /// The approximate number of bytes between the checkpoints of a log directory. Buffered writes wait for
     /// the disk once twice this amount is unsynced. Defaults to 32 MiB.
     pub checkpoint_bytes: u64,
+    /// The limit on the total size of a log directory's files, at least 16 MiB. The service treats the directory as a
+    /// volume of this size. Defaults to 0, which means no limit.
+    pub max_disk_bytes: u64,
     /// Lets a durable log directory reuse the files of purged segments, which makes syncs faster. It is enabled by
     /// default. A PostgreSQL log has no such files, so it satisfies either value.
     pub recycle: bool,
@@ -225,6 +228,7 @@ impl Default for Config {
             allow_single_node: false,
             durability: Durability::Sync,
             checkpoint_bytes: 32 << 20,
+            max_disk_bytes: 0,
             recycle: true,
             read_mode: ReadMode::Positioned,
             verbose: false,

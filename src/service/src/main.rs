@@ -142,6 +142,8 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
         "read_mode requires a log directory"
     } else if config.backend.is_some() && config.checkpoint_bytes != Config::default().checkpoint_bytes {
         "checkpoint_bytes requires a log directory"
+    } else if config.backend.is_some() && config.max_disk_bytes > 0 {
+        "max_disk_bytes requires a log directory"
     } else if config.backend.is_none() && config.postgres != config::Postgres::default() {
         "the postgres settings require a PostgreSQL backend"
     } else {
@@ -239,6 +241,7 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
             let options = Options::new()
                 .durability(durability)
                 .checkpoint_bytes(config.checkpoint_bytes)
+                .max_disk_bytes(Some(config.max_disk_bytes).filter(|bytes| *bytes > 0))
                 .read_mode(read_mode)
                 .recycle(config.recycle)
                 .retention_up_to_cursors(config.retention.up_to_cursors.into())

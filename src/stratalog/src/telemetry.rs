@@ -61,6 +61,7 @@
 //! | `background_errors_total` | Failures of background tasks |
 //! | `subscription_failures_total` | Failed callbacks, reads, cursor updates and purges of subscriptions |
 //! | `subscription_stops_total` | Subscriptions that an error has stopped |
+//! | `skipped_records_total` | Purged records that consumers with `skip_purged` have skipped |
 //!
 //! An append that needs no sync and finds the log idle is written without forming a group. The two
 //! `commit_` histograms omit such appends, and groups without records, such as a cursor update.
@@ -90,7 +91,7 @@
 //! |---|---|
 //! | `ERROR` | Failed commits, failed syncs, background errors and stopped subscriptions |
 //! | `WARN` | Crash recovery, truncated tails, corrupt checkpoints, and retention passing a cursor |
-//! | `WARN` | The failures of a subscription, and a consumer's new cursor that starts after purged records |
+//! | `WARN` | The failures of a subscription, and purged records that a consumer skips or that precede its new cursor |
 //! | `INFO` | Deletions |
 //! | `DEBUG` | Clean opens, segment rolls, checkpoints, compactions, purges and retention |
 //!
@@ -154,6 +155,7 @@ define_metrics! {
         background_errors: "stratalog_background_errors_total", "Failures of background tasks";
         subscription_failures: "stratalog_subscription_failures_total", "Failures of subscriptions";
         subscription_stops: "stratalog_subscription_stops_total", "Subscriptions stopped by an error";
+        skipped_records: "stratalog_skipped_records_total", "Purged records that consumers have skipped";
     }
     histograms {
         commit_seconds: "stratalog_commit_seconds", "Time to write, sync and publish a group";

@@ -54,8 +54,8 @@ def report_overlap(subscription: str, collection: str, error: str) -> None:
         logger.warning("subscription %s to collection %s was overtaken: %s", subscription, collection, error)
 
 
-def report_late_start(subscription: str, collection: str, reason: str) -> None:
-    """Log that a new cursor starts after purged records. The reason names the collections or counts them."""
+def report_missed_records(subscription: str, collection: str, reason: str) -> None:
+    """Log that a consumer starts after purged records, or skips them. The reason names the collections or counts them."""
     if not is_thread_abandoned():
         logger.warning("subscription %s has missed records: %s", subscription, reason)
 

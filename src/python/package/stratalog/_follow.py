@@ -29,6 +29,12 @@ class BatchIterator(AsyncIterator[_native.Records]):
         self._pending: _native.Pending | None = None
         self._ready = asyncio.Event()
         self._lock = asyncio.Lock()
+        self._skipped_records = 0
+
+    @property
+    def skipped_records(self) -> int:
+        """The number of purged records that ``skip_purged`` has let the iterator skip."""
+        return self._pull.skipped_records() if self._pull else self._skipped_records
 
     async def __aenter__(self) -> Self:
         return self
@@ -93,6 +99,7 @@ class BatchIterator(AsyncIterator[_native.Records]):
         self._ready.set()
 
     async def _stop(self, acknowledged: int | None, report: Callable[[object], None]) -> None:
+        self._skipped_records = self.skipped_records
         pull, self._pull = self._pull, None
         if pull:
             await _finish(pull.stop(acknowledged), report)

@@ -76,7 +76,12 @@ class Options(CommonOptions, total=False):
     A power loss can take back buffered records, whose SeqIds then raise ``DivergedError``. ``subscribe`` and
     ``follow`` deliver only durable records."""
     segment_bytes: int
-    """The size of a segment file. Defaults to 64 MiB."""
+    """The size of a segment file. Defaults to 64 MiB, or less under a limit on the log's size."""
+    max_disk_bytes: int | None
+    """The limit on the total size of the log's files, at least 16 MiB. By default, there is none.
+
+    Once the records take about four fifths of it, appends raise ``DiskLimitError`` until purges have freed space.
+    A batch may take at most a quarter of it."""
     checkpoint_bytes: int
     """The amount of data between checkpoints, which bounds recovery time. Buffered appends wait for the
     disk once twice this amount is unsynced. Defaults to 32 MiB."""
@@ -96,7 +101,7 @@ class Options(CommonOptions, total=False):
     retention_up_to_cursors: Retention
     """Limits for the records that every cursor has consumed."""
     retention_past_cursors: Retention
-    """Limits that ignore cursors, so slow consumers get ``PurgedError``."""
+    """Limits that ignore cursors, so slow consumers get ``PurgedError`` unless they pass ``skip_purged``."""
     compact_in_background: Compaction | None
     """The thresholds for background compaction, or ``None`` to disable it. Defaults to 0.5 and 1 MiB."""
     read_mode: Literal["mapped", "positioned"]

@@ -123,6 +123,8 @@ class SubscriptionStatus:
     """The age of the oldest of those records on the log's clock, or 0 if there is none. It is never negative."""
     delivered: int = 0
     """The number of records that have been consumed."""
+    skipped_records: int = 0
+    """The number of purged records that ``skip_purged`` has let the subscription skip."""
     failures: int = 0
     """The number of failed callbacks, reads, saves and purges."""
     last_error: str | None = None
@@ -188,6 +190,11 @@ class Subscriptions(_Subscriber):
         A stopped collection stays stopped until it is deleted or ``subscribe_all`` is called again.
         """
         return [CollectionProgress(**_with_failing_batch(fields)) for fields in self._store.progress(self.id)]
+
+    @property
+    def skipped_records(self) -> int:
+        """The number of purged records that ``skip_purged`` has let the consumer skip, in all collections."""
+        return self._store.skipped_records(self.id)
 
     def wait_for(self, collection: StreamName, seq_id: int, timeout: float | None = None) -> None:
         """Wait until a collection's records through ``seq_id`` are consumed. See ``Subscription.wait_for``."""
@@ -328,6 +335,7 @@ class Collection(BaseStream):
         *,
         max_batch_records: int = 1024,
         advance_cursor: bool | None = None,
+        skip_purged: bool = False,
     ) -> BatchIterator:
         """Return an asynchronous iterator over batches of existing records and then new ones.
 
@@ -351,6 +359,8 @@ class Collection(BaseStream):
         Pass ``advance_cursor=False`` if you save your work later, and advance the cursor yourself. An iterator
         that advances no cursor needs no block, and returns each batch only once.
 
+        ``skip_purged`` works as for ``subscribe``, and the iterator's ``skipped_records`` has the count.
+
         A corrupt or undecodable record raises an error after the records that precede it. If you continue to
         iterate, the iterator skips an undecodable record, and on a local log also a corrupt one. The cursor passes
         that record once you acknowledge a later one. To keep the cursor before it, stop at the error.
@@ -364,7 +374,9 @@ class Collection(BaseStream):
         """
         if advance_cursor is None:
             advance_cursor = isinstance(start, str)
-        open_pull = partial(self._store.pull_async, self.name, start, end, max_batch_records, advance_cursor)
+        open_pull = partial(
+            self._store.pull_async, self.name, start, end, max_batch_records, advance_cursor, skip_purged
+        )
         if advance_cursor and isinstance(start, str):
             return CursorIterator(open_pull, self.name, start)
         return BatchIterator(open_pull)
@@ -386,6 +398,7 @@ class Collection(BaseStream):
         max_backoff: float = 5.0,
         advance_cursor: bool | None = None,
         purge: bool = False,
+        skip_purged: bool = False,
         allow_unsynced: bool = False,
     ) -> Subscription:
         """Deliver the collection's records to ``consume`` in order, at least once.
@@ -416,12 +429,15 @@ class Collection(BaseStream):
             advance_cursor: By default, a ``start`` cursor moves past the consumed batches. Pass ``False`` if you
                 save your work later, and advance the cursor yourself.
             purge: Whether to purge the records that all cursors have passed.
+            skip_purged: Whether to continue at the purge point, instead of stopping, if retention has purged
+                unconsumed records. They are logged, and counted in ``status.skipped_records``. Corruption, records
+                that a repair has lost, and a deletion still stop the subscription. Do not use this for an index.
             allow_unsynced: Whether to skip the sync that precedes a delivery under buffered ``durability``. Use it
                 only if the consumer can undo its work.
 
         Raises:
             InvalidArgumentError: ``consume`` is a coroutine or generator function.
-            PurgedError: Records after ``start`` have been purged.
+            PurgedError: Records after ``start`` have been purged, and ``skip_purged`` is not set.
         """
         options: dict[str, Any] = {
             "start": start,
@@ -436,6 +452,7 @@ class Collection(BaseStream):
             "max_backoff": max_backoff,
             "advance_cursor": advance_cursor,
             "purge": purge,
+            "skip_purged": skip_purged,
             "allow_unsynced": allow_unsynced,
         }
         if dead_letter is not None:
@@ -497,6 +514,7 @@ class Ingest(BaseLog):
         max_backoff: float = 5.0,
         advance_cursor: bool | None = None,
         purge: bool = False,
+        skip_purged: bool = False,
         allow_unsynced: bool = False,
     ) -> Subscriptions:
         """Deliver the records of every collection, present and future, to ``consume``.
@@ -528,6 +546,7 @@ class Ingest(BaseLog):
             "max_backoff": max_backoff,
             "advance_cursor": advance_cursor,
             "purge": purge,
+            "skip_purged": skip_purged,
             "allow_unsynced": allow_unsynced,
         }
         if dead_letter is not None:

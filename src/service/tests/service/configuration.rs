@@ -100,6 +100,7 @@ fn invalid_settings_are_explained() {
         ("directory = \"\"", "directory must not be empty"),
         ("read_mode = \"mapped\"\nbackend = \"postgres://db/log\"", "read_mode requires"),
         ("durability = \"buffered\"\nbackend = \"postgres://db/log\"", "durability requires"),
+        ("max_disk_bytes = 100_000_000\nbackend = \"postgres://db/log\"", "max_disk_bytes requires"),
         ("checkpoint_bytes = 1", "expected 65536 to"),
         ("checkpoint_bytes = 65536\nbackend = \"postgres://db/log\"", "checkpoint_bytes requires"),
         ("[postgres]\npool_size = 1", "expected 2 to"),

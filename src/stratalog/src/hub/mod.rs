@@ -21,6 +21,7 @@ mod reports;
 mod save_state;
 mod scheduler;
 mod shared;
+mod skips;
 mod state;
 mod subscription;
 mod threads;

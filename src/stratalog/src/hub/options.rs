@@ -87,6 +87,7 @@ pub struct SubscribeOptions {
     pub(super) retry: RetryPolicy,
     pub(super) advance_cursor: Option<bool>,
     pub(super) purge: bool,
+    pub(crate) skip_purged: bool,
     pub(super) allow_unsynced: bool,
     pub(super) linger: Duration,
     pub(super) dead_letter: Option<DeadLetterHook>,
@@ -266,6 +267,23 @@ impl SubscribeOptions {
         self
     }
 
+    /// Sets whether to continue at the purge point if unconsumed records have been purged, as by
+    /// [`Options::retention_past_cursors`](crate::Options::retention_past_cursors). Defaults to `false`, with which the
+    /// subscription stops, or fails to start, with [`Error::Purged`].
+    ///
+    /// The subscription counts the lost records in its [status](crate::SubscriptionStatus::skipped_records) and in a
+    /// [metric](crate::telemetry), and logs a warning at a limited rate. Its cursor passes them, and
+    /// [`wait_for`](crate::Subscription::wait_for) treats them as consumed. Do not use this for an index, which would miss
+    /// updates and deletes.
+    ///
+    /// Corruption, records that a repair has lost, and a deletion of the stream still stop the subscription. A start
+    /// [after a SeqId](Start::After) that is already purged fails if the stream has ever been deleted.
+    #[must_use]
+    pub fn skip_purged(mut self, skip: bool) -> Self {
+        self.skip_purged = skip;
+        self
+    }
+
     /// Sets whether records may be delivered before they are durable. Defaults to `false`.
     ///
     /// Only a local log in a [buffered mode](crate::Durability) has such records. By default, a consumer syncs
@@ -401,6 +419,7 @@ pub struct PullOptions {
     pub(super) end: Option<SeqId>,
     pub(super) limits: BatchLimits,
     pub(super) allow_unsynced: bool,
+    pub(super) skip_purged: bool,
     pub(super) on_report: Option<ReportHook>,
 }
 
@@ -445,6 +464,14 @@ impl PullOptions {
     #[must_use]
     pub fn max_batch_bytes(mut self, bytes: u64) -> Self {
         self.limits.bytes = bytes;
+        self
+    }
+
+    /// Sets whether to continue at the purge point if unread records have been purged. See
+    /// [`SubscribeOptions::skip_purged`]. [`Pull::skipped_records`](crate::Pull::skipped_records) counts them.
+    #[must_use]
+    pub fn skip_purged(mut self, skip: bool) -> Self {
+        self.skip_purged = skip;
         self
     }
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use super::options::BatchLimits;
 use super::shared::{Request, SharedBatch, SharedReader};
+use super::skips::{Skip, SkipCounter};
 use super::{Feed, FeedReader};
 use crate::error::{Error, Result};
-use crate::ids::{SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::{CursorState, Record};
 
 /// The records of a batch, which are either owned or shared with other consumers.
@@ -77,6 +78,8 @@ pub(super) struct BatchReader {
     batch_end: BatchEnd,
     /// The cursor whose state a remote feed returns with the records.
     cursor: Option<String>,
+    /// Set if the consumer may skip purged records.
+    skips: Option<SkipCounter>,
 }
 
 impl BatchReader {
@@ -97,12 +100,32 @@ impl BatchReader {
             shared: None,
             batch_end: BatchEnd::Other,
             cursor: None,
+            skips: None,
         }
     }
 
     /// Records that the start was found in the log when the feed had `invalidations`, so that it needs no check.
     pub(super) fn trust_start(&mut self, invalidations: u64) {
         self.invalidations = invalidations;
+    }
+
+    /// Lets the consumer [skip](Self::skip_purged) purged records. `log_offset` is that of the start, if it is known.
+    pub(super) fn allow_skips(&mut self, log_offset: Option<LogOffset>) {
+        self.skips = Some(SkipCounter::new(log_offset, self.end));
+    }
+
+    pub(super) fn allows_skips(&self) -> bool {
+        self.skips.is_some()
+    }
+
+    /// Moves to the purge point if `error` reports one, and skips are allowed. See [`SkipCounter::skip`].
+    pub(super) fn skip_purged(&mut self, error: &Error) -> Option<Skip> {
+        let skip = self.skips.as_mut()?.skip(self.consumed, error)?;
+        self.rewind();
+        self.pass(skip.seq_id);
+        self.start = skip.seq_id;
+        self.consumed = skip.seq_id;
+        Some(skip)
     }
 
     /// Makes each request for records also look up a cursor.
@@ -294,6 +317,10 @@ impl BatchReader {
             self.position = self.start;
             self.reader = None;
         }
+        if self.end.is_some_and(|end| end < self.position) {
+            // A skip has passed the end.
+            return Ok(None);
+        }
         if self.reader.is_none() {
             // Avoid searching the segments when the stream has no newer records.
             let is_caught_up = || feed.newest(self.stream).is_none_or(|(newest, _)| newest <= self.position);
@@ -325,10 +352,13 @@ impl BatchReader {
         self.position = self.position.max(upto);
     }
 
-    /// Marks the records through `upto` as consumed.
-    pub(super) fn advance(&mut self, upto: SeqId) {
-        self.pass(upto);
-        self.consumed = upto;
+    /// Marks the records through `last` as consumed.
+    pub(super) fn advance(&mut self, last: &Record) {
+        self.pass(last.seq_id);
+        self.consumed = last.seq_id;
+        if let Some(skips) = &mut self.skips {
+            skips.consume(last.log_offset);
+        }
     }
 
     /// Rewinds to the consumed position, so that unconsumed records are read again. This also releases the

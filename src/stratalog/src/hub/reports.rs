@@ -4,7 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use super::SubscriptionId;
+use super::skips::Skip;
 use crate::ids::{StreamId, StreamName};
+use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Instant, Mutex};
 use crate::telemetry::{self, event};
 
@@ -80,6 +82,8 @@ pub enum Incident {
     Overlap,
     /// A new cursor starts after records that have been purged, which is not a failure.
     LateStart,
+    /// The consumer has skipped purged records, as its options allow.
+    Skip,
     /// An error has stopped the subscription.
     Stop,
 }
@@ -94,7 +98,9 @@ pub(crate) struct Reporter {
     log_failures: ReportLimit,
     overlaps: ReportLimit,
     late_starts: ReportLimit,
+    skips: ReportLimit,
     stops: ReportLimit,
+    skipped_records: AtomicU64,
     hook: Option<ReportHook>,
 }
 
@@ -138,6 +144,29 @@ impl Reporter {
         self.report(Incident::LateStart, id, stream, &message);
     }
 
+    /// Counts and reports the records that the consumer has skipped, if there are any.
+    pub(super) fn report_skip(&self, id: &SubscriptionId, stream: &StreamName, skip: Skip) {
+        let counted = skip.counted_records();
+        let total = self.skipped_records.fetch_add(counted, Ordering::Relaxed).saturating_add(counted);
+        telemetry::skipped_records(counted);
+        let records = match skip.records {
+            Some(0) => return,
+            Some(1) => "1 purged record".to_owned(),
+            Some(records) => format!("{records} purged records"),
+            None => "an unknown number of purged records".to_owned(),
+        };
+        let message = format!(
+            "skipped {records} of stream {stream} up to SeqId {} ({total} since it started)",
+            skip.seq_id
+        );
+        self.report(Incident::Skip, id, stream, &message);
+    }
+
+    /// Returns the number of purged records that the consumer has skipped, in all of its streams.
+    pub(crate) fn skipped_records(&self) -> u64 {
+        self.skipped_records.load(Ordering::Relaxed)
+    }
+
     /// Counts an incident, and logs it if the limit allows. The caller must not hold a lock.
     pub(crate) fn report(&self, incident: Incident, id: &SubscriptionId, stream: &StreamName, error: &str) {
         let (limit, count): (_, fn(u64)) = match incident {
@@ -145,6 +174,7 @@ impl Reporter {
             Incident::LogFailure => (&self.log_failures, telemetry::subscription_failures),
             Incident::Overlap => (&self.overlaps, drop),
             Incident::LateStart => (&self.late_starts, drop),
+            Incident::Skip => (&self.skips, drop),
             Incident::Stop => (&self.stops, telemetry::subscription_stops),
         };
         count(1);
@@ -163,7 +193,7 @@ impl Reporter {
                     error = error
                 );
             }
-            Incident::LateStart => {
+            Incident::LateStart | Incident::Skip => {
                 event!(WARN, "a subscription has missed records", subscription = id, reason = error)
             }
             Incident::Stop => {
@@ -200,6 +230,14 @@ impl PullReporter {
 
     pub(super) fn report_late_start(&self, cursor: &str, records: u64) {
         self.reporter.report_late_start(&self.id, &self.stream, cursor, records, 1);
+    }
+
+    pub(super) fn report_skip(&self, skip: Skip) {
+        self.reporter.report_skip(&self.id, &self.stream, skip);
+    }
+
+    pub(super) fn skipped_records(&self) -> u64 {
+        self.reporter.skipped_records()
     }
 
     pub(super) fn report_overlap(&self, cursor: &str) {

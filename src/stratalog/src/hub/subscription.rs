@@ -13,6 +13,7 @@ use super::reports::{Incident, Reporter};
 use super::save_state::SaveState;
 use super::scheduler::{Phase, Termination};
 use super::shared::SharedReader;
+use super::skips::Skip;
 use super::{Feed, Incarnation, Interrupt, lock_order};
 use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
@@ -154,6 +155,10 @@ pub struct SubscriptionStatus {
     pub failing_batch: Option<FailingBatch>,
     /// The total number of records consumed.
     pub delivered: u64,
+    /// The total number of purged records that were [skipped](SubscribeOptions::skip_purged).
+    ///
+    /// If a SeqId that was given as the start or the end lies among them, their number is unknown and counts as one.
+    pub skipped_records: u64,
     /// The total number of failed callbacks, reads, cursor updates and purges.
     pub failures: u64,
     /// The message of the most recent failure.
@@ -281,6 +286,7 @@ struct Progress {
     log_offset: Option<LogOffset>,
     save: SaveState,
     delivered: u64,
+    skipped_records: u64,
     failures: u64,
     consecutive_failures: u32,
     tailing: bool,
@@ -445,6 +451,13 @@ impl Subscription {
         self.position.store(start.0, Ordering::SeqCst);
     }
 
+    /// See [`BatchReader::allow_skips`]. Must be called by the subscribing thread before the first read.
+    pub(super) fn allow_skips(&self, log_offset: Option<LogOffset>) {
+        if let Some(task) = self.task.lock().as_mut() {
+            task.reader.allow_skips(log_offset);
+        }
+    }
+
     /// See [`BatchReader::share`]. Must be called by the subscribing thread before the first read.
     pub(super) fn share(&self, shared: Arc<SharedReader>) {
         if let Some(task) = self.task.lock().as_mut() {
@@ -478,6 +491,19 @@ impl Subscription {
         self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
     }
 
+    /// Records and reports a jump to the purge point.
+    pub(super) fn record_skip(&self, skip: Skip) {
+        self.reporter.report_skip(&self.id, &self.name, skip);
+        let mut progress = self.progress.lock();
+        progress.skipped_records = progress.skipped_records.saturating_add(skip.counted_records());
+        progress.log_offset = Some(skip.log_offset);
+        progress.failing_batch.take_if(|batch| *batch.seq_ids.end() <= skip.seq_id);
+        if self.cursor().is_some() {
+            progress.save.consume(self.position().next(), skip.seq_id);
+        }
+        self.position.fetch_max(skip.seq_id.0, Ordering::SeqCst);
+    }
+
     /// Records that the callback has failed to consume `records`.
     pub(super) fn record_failing_batch(&self, records: &[Record]) {
         self.progress.lock().failing_batch = FailingBatch::of(records);
@@ -500,10 +526,12 @@ impl Subscription {
         }
     }
 
-    /// Records that the cursor has caught up with the position.
-    pub(super) fn mark_stored(&self) {
+    /// Records that the cursor has caught up with the position. If that took a retry, the failures are over.
+    pub(super) fn mark_stored(&self, is_retry: bool) {
         let mut progress = self.progress.lock();
-        progress.consecutive_failures = 0;
+        if is_retry {
+            progress.consecutive_failures = 0;
+        }
         progress.save = SaveState::Saved;
     }
 
@@ -635,6 +663,7 @@ impl Subscription {
             lag_time: Duration::ZERO,
             failing_batch: progress.failing_batch,
             delivered: progress.delivered,
+            skipped_records: progress.skipped_records,
             failures: progress.failures,
             last_error: progress.last_error,
             waiting_for_worker,
@@ -667,7 +696,7 @@ impl Subscription {
 }
 
 /// Derives the stream's log offset at `seq_id` from the next record. Returns `None` if there is none.
-fn offset_at(feed: &dyn Feed, stream: StreamId, seq_id: SeqId) -> Result<Option<LogOffset>> {
+pub(super) fn offset_at(feed: &dyn Feed, stream: StreamId, seq_id: SeqId) -> Result<Option<LogOffset>> {
     let next = feed.read(stream, seq_id, None)?.next_record()?;
     Ok(next.map(|record| record.log_offset.previous()))
 }

@@ -6,8 +6,6 @@
 
 use crate::sync::{Layer, Rank};
 
-/// Lets one subscription at a time reclaim space on a nearly full volume.
-pub(crate) const URGENT_RECLAIM: Rank = Rank::new(Layer::Log, 0, "urgent reclaim");
 /// Protects a follower's scan position.
 pub(crate) const FOLLOWER: Rank = Rank::new(Layer::Log, 0, "follower");
 /// Protects the retention policies and their progress. Followers do not use it.

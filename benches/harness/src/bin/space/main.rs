@@ -4,6 +4,7 @@
 //! volume.
 
 mod appends;
+mod full;
 mod job;
 mod limits;
 mod queue;
@@ -46,6 +47,7 @@ enum Workload {
     Job(job::Args),
     Appends(appends::Args),
     Limits(limits::Args),
+    Full(full::Args),
     #[command(hide = true)]
     Follow,
 }
@@ -94,6 +96,7 @@ fn main() -> Result<()> {
         Workload::Job(args) => job::run(&log, &args),
         Workload::Appends(args) => appends::run(&log, &args),
         Workload::Limits(args) => limits::run(&log, &args),
+        Workload::Full(args) => full::run(&log, &args),
         Workload::Follow => queue::follow(&log.dir),
     }
 }

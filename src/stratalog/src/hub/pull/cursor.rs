@@ -20,7 +20,8 @@ pub(super) struct PullCursor {
     name: String,
     generation: u64,
     /// A deletion of the stream removes the cursor.
-    pub(super) incarnation: Incarnation,
+    incarnation: Incarnation,
+    skip_purged: bool,
     progress: OrderedMutex<Progress>,
     reporter: Arc<PullReporter>,
 }
@@ -36,6 +37,10 @@ struct Progress {
 impl Progress {
     fn new(start: SeqId) -> Self {
         Progress { acknowledged: start, saved: start, turn_start: Instant::now(), attempts: (start, 0) }
+    }
+
+    fn acknowledge(&mut self, seq_id: SeqId) {
+        self.acknowledged = self.acknowledged.max(seq_id);
     }
 
     fn unsaved(&self) -> Option<SeqId> {
@@ -69,7 +74,20 @@ impl PullCursor {
         reporter: Arc<PullReporter>,
     ) -> Self {
         let progress = OrderedMutex::new(lock_order::PROGRESS, Progress::new(start));
-        PullCursor { hub, stream, name, generation, incarnation, progress, reporter }
+        PullCursor { hub, stream, name, generation, incarnation, skip_purged: false, progress, reporter }
+    }
+
+    /// Sets whether a save succeeds although retention has passed its position.
+    pub(super) fn skip_purged(self, skip_purged: bool) -> Self {
+        PullCursor { skip_purged, ..self }
+    }
+
+    /// Moves the cursor past records that the consumer has skipped. Nobody can receive them again, so they need no
+    /// acknowledgement.
+    pub(super) fn pass_purged(&self, purge_point: SeqId) {
+        self.progress.lock().acknowledge(purge_point);
+        // Retention may pass this position too before the next save, which repeats this one if it fails.
+        let _ = self.save();
     }
 
     /// Returns a consumer's cursor, or fails if it has none that it can save.
@@ -95,7 +113,7 @@ impl PullCursor {
                 self.name, self.stream, progress.acknowledged
             )));
         }
-        progress.acknowledged = position;
+        progress.acknowledge(position);
         Ok(position > progress.saved && (is_caught_up || progress.turn_start.elapsed() >= MAX_TURN))
     }
 
@@ -111,10 +129,12 @@ impl PullCursor {
         let feed = self.hub.feed.as_ref();
         let advance = Advance { cursor: self.name.clone(), seq_id, generation: self.generation };
         let save = Save { stream: self.stream.id(), advance: Some(advance), purge: false };
-        let is_overtaken = match feed.save(save) {
+        let is_overtaken = match feed.save(save).map_err(|error| self.incarnation.explain(feed, error)) {
             Ok(report) => report.is_repeated,
             Err(Error::CursorDirection { .. }) => true,
-            Err(error) => return Err(self.incarnation.explain(feed, error).named(&self.stream)),
+            // The next read skips and counts those records.
+            Err(Error::Purged { .. }) if self.skip_purged => false,
+            Err(error) => return Err(error.named(&self.stream)),
         };
         let was_only_attempt = self.progress.lock().finish_save(seq_id);
         if is_overtaken && was_only_attempt {

@@ -12,7 +12,7 @@ use crate::hub::options::{BatchLimits, PullOptions, Start};
 use crate::hub::reader::{BatchReader, Records};
 use crate::hub::reports::PullReporter;
 use crate::hub::state::SharedHub;
-use crate::hub::{Incarnation, Interrupt, lock_order};
+use crate::hub::{Incarnation, Interrupt, lock_order, skips};
 use crate::ids::{SeqId, StreamName};
 use crate::log::Record;
 use crate::log::deferred::{check_not_in_waker, wake};
@@ -37,6 +37,8 @@ pub(super) struct Fetcher {
     timeout: Option<Duration>,
     /// Whether an interrupt has ended the last read.
     was_interrupted: bool,
+    /// Set if a deletion of the stream ends the consumer.
+    incarnation: Option<Incarnation>,
     pub(super) cursor: Option<Arc<PullCursor>>,
     _lease: Option<Lease>,
 }
@@ -44,7 +46,7 @@ pub(super) struct Fetcher {
 impl Fetcher {
     pub(super) fn new(state: SharedHub, name: &StreamName, options: &PullOptions) -> Result<Self> {
         options.limits.validate()?;
-        let PullOptions { end, allow_unsynced, .. } = *options;
+        let PullOptions { end, allow_unsynced, skip_purged, .. } = *options;
         let stream = name.id();
         state.check_open()?;
         let incarnation = Incarnation::current(state.feed.as_ref(), stream);
@@ -53,18 +55,21 @@ impl Fetcher {
         let report = |cursor: &str, purged| reporter.report_late_start(cursor, purged);
         // The end is not validated, because only a subscription rejects an empty range.
         let (start, lease) = state
-            .prepare_start(stream, &options.start, None, allow_unsynced, report)
+            .prepare_start(stream, &options.start, None, allow_unsynced, skip_purged, report)
             .map_err(|error| error.named(name))?;
         let cursor = match (&options.start, lease.as_deref()) {
-            (Start::Cursor(cursor), Some(&generation)) => Some(PullCursor::new(
-                state.clone(),
-                name.clone(),
-                cursor.clone(),
-                generation,
-                incarnation,
-                start,
-                Arc::clone(&reporter),
-            )),
+            (Start::Cursor(cursor), Some(&generation)) => Some(
+                PullCursor::new(
+                    state.clone(),
+                    name.clone(),
+                    cursor.clone(),
+                    generation,
+                    incarnation,
+                    start,
+                    Arc::clone(&reporter),
+                )
+                .skip_purged(skip_purged),
+            ),
             _ => None,
         };
         let mut fetcher = Fetcher {
@@ -79,10 +84,15 @@ impl Fetcher {
             waker: Arc::new(PullWaker::new(key, reporter)),
             timeout: None,
             was_interrupted: false,
+            incarnation: (cursor.is_some() || skip_purged).then_some(incarnation),
             cursor: cursor.map(Arc::new),
             _lease: lease,
             state,
         };
+        if skip_purged {
+            let feed = fetcher.state.feed.as_ref();
+            fetcher.reader.allow_skips(skips::start_offset(feed, stream, &options.start, start));
+        }
         fetcher.reader.share(fetcher.state.dispatcher.add_pull(stream, &fetcher.waker));
         Ok(fetcher)
     }
@@ -217,14 +227,16 @@ impl Fetcher {
         let mut records = Records::default();
         self.reader.read_shared(feed, self.limits, false, &mut records)?;
         let cursor = self.cursor.as_deref();
-        let is_deleted = cursor.is_some_and(|cursor| cursor.incarnation.check(feed).is_err());
+        let is_deleted = self.incarnation.is_some_and(|incarnation| incarnation.check(feed).is_err());
         let must_save = records.is_empty() && cursor.and_then(PullCursor::unsaved).is_some();
         if is_deleted || must_save || self.reader.needs_sync(feed, &records) {
             return None;
         }
         self.is_caught_up = records.is_empty();
-        self.position = records.last().map_or(self.position, |last| last.seq_id);
-        self.reader.advance(self.position);
+        if let Some(last) = records.last() {
+            self.position = last.seq_id;
+            self.reader.advance(last);
+        }
         Some(records.into_vec())
     }
 
@@ -234,29 +246,21 @@ impl Fetcher {
             return Ok(Some(Vec::new()));
         }
         self.state.check_open()?;
-        let feed = self.state.feed.as_ref();
         let mut records = Records::default();
         // A slow network may never deliver a full page in time. Later pages grow again.
         let limits = match mem::take(&mut self.was_interrupted) {
             true => BatchLimits { records: 1, ..self.limits },
             false => self.limits,
         };
-        let mut read = |records: &mut Records| {
-            let result = self.reader.read_batch(feed, limits, None, records).map(drop);
-            match &self.cursor {
-                Some(cursor) => cursor.incarnation.check_read(feed, result),
-                None => result,
-            }
-        };
-        read(&mut records)?;
-        if records.is_empty() && feed.is_read_only() {
-            feed.refresh()?;
-            read(&mut records)?;
+        self.read_batch(limits, &mut records)?;
+        if records.is_empty() && self.state.feed.is_read_only() {
+            self.state.feed.refresh()?;
+            self.read_batch(limits, &mut records)?;
         }
         let records = records.into_vec();
         if let Some(last) = records.last() {
             self.position = last.seq_id;
-            self.reader.advance(last.seq_id);
+            self.reader.advance(last);
             self.finished = self.end == Some(last.seq_id);
             return Ok(Some(records));
         }
@@ -265,6 +269,37 @@ impl Fetcher {
             return Ok(Some(records));
         }
         Ok(None)
+    }
+
+    /// Reads the next batch, after any purged records that the consumer may skip.
+    fn read_batch(&mut self, limits: BatchLimits, records: &mut Records) -> Result<()> {
+        let feed = self.state.feed.as_ref();
+        let mut purge_point = None;
+        let result = loop {
+            let mut result = self.reader.read_batch(feed, limits, None, records).map(drop);
+            if let Some(incarnation) = self.incarnation {
+                result = incarnation.check_read(feed, result);
+            }
+            if self.reader.allows_skips() && result.as_ref().is_err_and(Error::is_unavailable) {
+                // The reader may have passed purged records, which were not counted if the check for a deletion failed.
+                self.reader.rewind();
+            }
+            let Some(skip) = result.as_ref().err().and_then(|error| self.reader.skip_purged(error)) else {
+                break result;
+            };
+            self.waker.reporter.report_skip(skip);
+            purge_point = Some(skip.seq_id);
+        };
+        if let Some((cursor, purge_point)) =
+            self.cursor.as_ref().zip(purge_point).filter(|_| !feed.is_read_only())
+        {
+            cursor.pass_purged(purge_point);
+        }
+        result
+    }
+
+    pub(super) fn reporter(&self) -> &Arc<PullReporter> {
+        &self.waker.reporter
     }
 
     /// Prepares to wait for a commit. Returns `false` if the caller should read again instead.

@@ -96,8 +96,8 @@ impl<R> Pull<R> {
     /// In a collection, a record that cannot be decoded is reported in the same way, as [`Error::NotARecord`]. The next call
     /// continues past it on every backend. You can also pass it by advancing the cursor to the SeqId in the error.
     ///
-    /// A consumer that started from a cursor fails with [`Error::Deleted`] once its stream has been deleted. It can
-    /// also return the errors of [`save`](Self::save).
+    /// A consumer that started from a cursor, or skips purged records, fails with [`Error::Deleted`] once its stream has
+    /// been deleted. It can also return the errors of [`save`](Self::save).
     pub fn next_batch(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Vec<R>> {
         self.buffer.start_request();
         if self.buffer.records.is_empty() {
@@ -168,6 +168,13 @@ impl<R> Pull<R> {
     #[must_use]
     pub fn seq_id(&self) -> SeqId {
         self.buffer.position()
+    }
+
+    /// Returns the [number of purged records](crate::SubscriptionStatus::skipped_records) that this consumer has
+    /// [skipped](PullOptions::skip_purged).
+    #[must_use]
+    pub fn skipped_records(&self) -> u64 {
+        self.fetcher.reporter().skipped_records()
     }
 
     /// Returns `true` once every record in the range has been returned.

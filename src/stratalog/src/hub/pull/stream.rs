@@ -14,6 +14,7 @@ use super::Pull;
 use super::{Buffer, Fetcher, PullCursor};
 use crate::error::Result;
 use crate::hub::Interrupt;
+use crate::hub::reports::PullReporter;
 use crate::ids::SeqId;
 use crate::log::Record;
 use crate::pool::BlockingPool;
@@ -30,7 +31,7 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 /// Waking many streams at once can start up to 500 threads.
 ///
 /// The stream ends after the [last record of its range](crate::PullOptions::end) or after yielding an error,
-/// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its log is closed.
+/// so it never skips a record unasked. It yields [`Error::Closed`](crate::Error::Closed) when its log is closed.
 /// To resume after an outage, create a new stream that starts from the same cursor. A stream without a cursor can
 /// resume at [`seq_id`](Self::seq_id).
 ///
@@ -53,6 +54,7 @@ pub struct BatchStream<R = Record> {
     next: Option<NextBatch>,
     buffer: Buffer<R>,
     cursor: Option<Arc<PullCursor>>,
+    reporter: Arc<PullReporter>,
     calls: Arc<Calls>,
 }
 
@@ -65,6 +67,7 @@ impl<R> BatchStream<R> {
         BatchStream {
             buffer,
             cursor: fetcher.cursor.clone(),
+            reporter: Arc::clone(fetcher.reporter()),
             next: Some(Box::pin(next_batch(fetcher, Arc::clone(&calls)))),
             calls,
         }
@@ -74,6 +77,12 @@ impl<R> BatchStream<R> {
     #[must_use]
     pub fn seq_id(&self) -> SeqId {
         self.buffer.position()
+    }
+
+    /// Returns the number of purged records that the stream has skipped. See [`Pull::skipped_records`].
+    #[must_use]
+    pub fn skipped_records(&self) -> u64 {
+        self.reporter.skipped_records()
     }
 
     /// Marks the last batch as processed, and saves the cursor if that is due. See [`Pull::acknowledge`].

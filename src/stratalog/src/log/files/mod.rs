@@ -1,6 +1,7 @@
 //! Segment file management shared by the write path and maintenance.
 
 pub(crate) mod allocator;
+pub(crate) mod quota;
 pub(crate) mod reserve;
 pub(crate) mod segment_writer;
 pub(crate) mod unsynced;
@@ -8,14 +9,14 @@ pub(crate) mod unsynced;
 use std::sync::{Arc, Weak};
 
 use crate::error::{Error, Result};
-use crate::format::DATA_START;
+use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::log::files::allocator::{SegmentAllocator, SpareFile, SpareSlot};
 use crate::log::files::reserve::SpaceReserve;
 use crate::log::files::unsynced::UnsyncedFiles;
 use crate::log::lock_order;
 use crate::log::notify::AtomicWatermarks;
 use crate::segment::{LogContext, Segment};
-use crate::storage::{Storage, no_space};
+use crate::storage::Storage;
 use crate::sync::{Mutex, OrderedMutex, OrderedRwLock};
 
 /// Large writes start their writeback in aligned chunks of this size, so that the disk works while the rest
@@ -79,8 +80,17 @@ impl SegmentStore {
         if self.reserve.can_copy(bytes) {
             Ok(())
         } else {
-            Err(Error::io("compact", self.storage().name(), no_space()))
+            Err(Error::io("compact", self.storage().name(), self.reserve.no_space()))
         }
+    }
+
+    /// Returns the smallest segment that is worth starting when space is short.
+    ///
+    /// A queue that stays full would otherwise fill each sliver that a purge frees, and break up into tiny files. Only a
+    /// small log, whose purges cannot free much more, settles for less than a whole segment.
+    pub(crate) fn min_useful_capacity(&self) -> u64 {
+        let share = self.segments.used_bytes().unwrap_or(0) / 16;
+        (share - share % MIN_SEGMENT_BYTES).max(MIN_SEGMENT_BYTES).min(self.reserve.segment_bytes())
     }
 
     /// Returns a file of `capacity` bytes for the next segment, unless it would use reserved space.

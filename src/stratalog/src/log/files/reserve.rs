@@ -12,11 +12,13 @@
 //!
 //! Both are disabled on a storage that does not report its [`Space`].
 
+use std::io;
 use std::sync::Arc;
 
 use crate::error::{ALLOCATE_SEGMENT, Error, Result};
 use crate::format::MIN_SEGMENT_BYTES;
 use crate::log::files::allocator;
+use crate::log::files::quota::Quota;
 use crate::segment::Segment;
 use crate::segment::names::RESERVE;
 use crate::storage::{self, Access, Space, Storage, file_ops, max_file_bytes};
@@ -51,6 +53,8 @@ const LOW_SPACE_SEGMENTS: u64 = 6;
 #[derive(Debug)]
 pub(crate) struct SpaceReserve {
     storage: Arc<dyn Storage>,
+    /// The limit that `storage` enforces, if there is one.
+    quota: Option<Arc<Quota>>,
     /// Size of the volume when the log was opened. `None` disables the reserve.
     volume_bytes: Option<u64>,
     segment_bytes: u64,
@@ -82,6 +86,7 @@ impl SpaceReserve {
     pub(crate) fn disabled(storage: Arc<dyn Storage>, segment_bytes: u64) -> Self {
         SpaceReserve {
             storage,
+            quota: None,
             volume_bytes: None,
             segment_bytes,
             file: Mutex::default(),
@@ -92,8 +97,13 @@ impl SpaceReserve {
     }
 
     /// Adopts the reserve file of an earlier session, if there is one. The caller holds the directory lock.
-    pub(crate) fn open(storage: Arc<dyn Storage>, segment_bytes: u64, checkpoint_bytes: u64) -> Self {
-        let mut reserve = SpaceReserve::disabled(storage, segment_bytes);
+    pub(crate) fn open(
+        storage: Arc<dyn Storage>,
+        quota: Option<Arc<Quota>>,
+        segment_bytes: u64,
+        checkpoint_bytes: u64,
+    ) -> Self {
+        let mut reserve = SpaceReserve { quota, ..SpaceReserve::disabled(storage, segment_bytes) };
         let Some(Space { total_bytes, .. }) = reserve.storage.space() else { return reserve };
         reserve.volume_bytes = Some(total_bytes);
         let limit =
@@ -115,6 +125,26 @@ impl SpaceReserve {
             }
         }
         reserve
+    }
+
+    /// Suspends a quota that has no room for the reserve file, without which the log could not free any space.
+    pub(crate) fn suspend_quota_if_short(&self) {
+        if let Some(quota) = self.binding_quota().filter(|_| !self.refill()) {
+            quota.suspend();
+        }
+    }
+
+    pub(crate) fn has_quota(&self) -> bool {
+        self.quota.is_some()
+    }
+
+    fn binding_quota(&self) -> Option<&Quota> {
+        self.quota.as_deref().filter(|quota| quota.is_binding())
+    }
+
+    /// Returns the error for a lack of space, which names the quota if that is the cause.
+    pub(crate) fn no_space(&self) -> io::Error {
+        self.binding_quota().map_or_else(storage::no_space, Quota::error)
     }
 
     /// Returns the configured segment size, limited to a fraction of the volume and to the maximum file size.
@@ -236,8 +266,13 @@ impl SpaceReserve {
     ) -> Result<()> {
         let has_headroom = |free_bytes: u64| {
             // Recovery may have to copy a batch that is larger than a regular segment.
-            if free_bytes >= (2 * self.segment_bytes).max(capacity.saturating_sub(MAX_COPY_BYTES)) {
+            let reserved = MAX_COPY_BYTES.min(self.volume_bytes.unwrap_or(0) / 16);
+            if free_bytes >= (2 * self.segment_bytes).max(capacity.saturating_sub(reserved)) {
                 return true;
+            }
+            // A log that has filled its quota is not small.
+            if self.binding_quota().is_some() {
+                return false;
             }
             // A small log never needs more than its own size.
             let size = |segment: &Arc<Segment>| {
@@ -251,9 +286,12 @@ impl SpaceReserve {
         };
         let needed = if is_allocated { 0 } else { capacity };
         if self.refill() && self.available().checked_sub(needed).is_some_and(has_headroom) {
+            if let Some(quota) = &self.quota {
+                quota.enforce();
+            }
             return Ok(());
         }
-        let error = Error::io(ALLOCATE_SEGMENT, RESERVE, storage::no_space());
+        let error = Error::io(ALLOCATE_SEGMENT, RESERVE, self.no_space());
         Err(error.in_directory(|| self.storage.name()))
     }
 
@@ -282,7 +320,9 @@ impl SpaceReserve {
     /// Returns whether a copy of `bytes` fits and still leaves space for concurrent control records.
     pub(crate) fn can_copy(&self, bytes: u64) -> bool {
         let file = self.file.lock();
-        bytes + 2 * MIN_SEGMENT_BYTES <= self.available().saturating_add(file.bytes)
+        let suspended_quota = self.quota.as_deref().filter(|quota| quota.is_suspended());
+        let available = suspended_quota.map_or_else(|| self.available(), Quota::available_on_volume);
+        bytes + 2 * MIN_SEGMENT_BYTES <= available.saturating_add(file.bytes)
     }
 
     /// Returns the free space on the volume, or `u64::MAX` if that is unknown.

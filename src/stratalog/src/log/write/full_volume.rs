@@ -24,16 +24,22 @@ pub(crate) fn check_writable(appender: &Appender) -> Result<()> {
 /// Accepts appends again after the volume was full, if a segment for a frame of `bytes` can be allocated.
 #[cold]
 pub(crate) fn resume_appends(appender: &Appender, bytes: u64) -> Result<WriteGuard<'_>> {
-    let initial = allocator::initial_capacity(None, appender.options.segment_bytes);
+    let least = appender.store.min_useful_capacity();
+    let initial = allocator::initial_capacity(None, appender.options.segment_bytes).max(least);
     let capacity =
-        appender.store.reserve.fit_segment(initial, &appender.store.segments()).unwrap_or(MIN_SEGMENT_BYTES);
+        appender.store.reserve.fit_segment(initial, &appender.store.segments()).unwrap_or(0).max(least);
     // After a failed write, the segment starts with a skip frame.
     let needed = allocator::min_capacity(FRAME_HEADER_BYTES as u64 + bytes);
     let mut slot = appender.store.allocator.lock_spare();
     *slot = Some(appender.store.allocate_for_appends(&mut slot, capacity.max(needed))?);
     drop(slot);
     let mut state = appender.lock_running()?;
-    state.target.volume_full = false;
+    if std::mem::take(&mut state.target.volume_full)
+        && let Some(tail) = &mut state.target.position
+    {
+        // Leave room only for a witness, because a record would keep this small segment from being freed.
+        tail.capacity = tail.capacity.min(tail.position + FRAME_HEADER_BYTES as u64);
+    }
     state.target.capacity = CapacityPlan::new(initial, appender.options.segment_bytes);
     state.target.capacity.record_allocation(capacity, initial);
     appender.stage_waiting(&mut state, appender.options.queue_bytes);

@@ -1,0 +1,73 @@
+//! Decides where a consumer with `skip_purged` continues, and how many records it has lost.
+
+use super::subscription::offset_at;
+use super::{Feed, Start};
+use crate::error::Error;
+use crate::ids::{LogOffset, SeqId, StreamId};
+
+/// Follows a consumer's log offset. SeqIds do not count records, and a purged record's offset cannot be looked up.
+pub(super) struct SkipCounter {
+    /// The offset of the last record that was consumed or skipped, if it is known.
+    log_offset: Option<LogOffset>,
+    end: Option<SeqId>,
+}
+
+/// A jump to the stream's purge point.
+#[derive(Clone, Copy)]
+pub(super) struct Skip {
+    pub(super) seq_id: SeqId,
+    pub(super) log_offset: LogOffset,
+    /// The number of records that were skipped, unless the start or the end of the range lies among them.
+    pub(super) records: Option<u64>,
+}
+
+impl Skip {
+    /// Returns what the counters add. An unknown number counts as one, so that no loss goes unnoticed.
+    pub(super) fn counted_records(self) -> u64 {
+        self.records.unwrap_or(1)
+    }
+}
+
+impl SkipCounter {
+    pub(super) fn new(log_offset: Option<LogOffset>, end: Option<SeqId>) -> Self {
+        SkipCounter { log_offset, end }
+    }
+
+    pub(super) fn consume(&mut self, log_offset: LogOffset) {
+        self.log_offset = Some(log_offset);
+    }
+
+    /// Returns the jump that gets a consumer at `position` past `error`, if that reports a purge. The caller must have
+    /// [ruled out a deletion](super::Incarnation::explain).
+    pub(super) fn skip(&mut self, position: SeqId, error: &Error) -> Option<Skip> {
+        let Error::Purged { seq_id, log_offset, .. } = *error else { return None };
+        if seq_id <= position {
+            return None;
+        }
+        let previous = self.log_offset.replace(log_offset);
+        let records = match (previous.map(|previous| log_offset.0.saturating_sub(previous.0)), self.end) {
+            (_, Some(end)) if end <= position => Some(0),
+            (Some(1..), Some(end)) if end < seq_id => None,
+            (records, _) => records,
+        };
+        Some(Skip { seq_id, log_offset, records })
+    }
+}
+
+/// Returns the log offset at `after`, to which `start` has been resolved, if the log can still tell.
+pub(super) fn start_offset(
+    feed: &dyn Feed,
+    stream: StreamId,
+    start: &Start,
+    after: SeqId,
+) -> Option<LogOffset> {
+    if let Start::Cursor(name) = start {
+        return Some(feed.cursor_state(stream, name).ok()?.cursor?.log_offset);
+    }
+    let (newest, newest_offset) = feed.newest(stream).unwrap_or_default();
+    match after {
+        SeqId(0) => Some(LogOffset(0)),
+        _ if newest <= after => Some(newest_offset),
+        _ => offset_at(feed, stream, after).ok()?,
+    }
+}
