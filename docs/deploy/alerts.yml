@@ -66,11 +66,12 @@ groups:
           summary: Requests are failing with server errors. The logs give the cause.
 
       - alert: StratalogRecordsDropped
-        expr: increase(stratalog_retention_unconsumed_records_total[10m]) > 0
+        expr: increase(stratalog_retention_unconsumed_records_total[10m]) > 0 or stratalog_cursor_lost_records > 0
         labels:
           severity: critical
         annotations:
           summary: Retention has purged records that a consumer had not processed.
+          description: Unless it skips purged records, the consumer has stopped. `stratalog stat` says how to resume it.
 
       # Chroma's compactor lets small backlogs wait, so StratalogCompactionStalled covers its cursor instead.
       - alert: StratalogConsumerStuck

@@ -117,7 +117,10 @@ def subscribe(ingest, client):
 
     def dead_letter(collection, record, error):
         letter = {"id": f"{CURSOR}/{collection}/{record.seq_id}", "document": error[:1000]}
-        ingest.collection(DEAD_LETTERS).append([letter])
+        try:
+            ingest.collection(DEAD_LETTERS).append([letter])
+        except stratalog.errors.DiskLimitError:  # A retry could wait for space that only this consumer can free.
+            print("the log is full, so this dead letter was not stored:", letter, flush=True)
 
     # Only a PermanentError makes a dead letter. Any other error is retried for as long as it takes.
     return ingest.subscribe_all(consume, CURSOR, dead_letter=dead_letter, max_batch_records=256)

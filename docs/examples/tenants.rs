@@ -5,8 +5,8 @@
 //! through the log, so that no callback can write its documents back. The same code works with an `Ingest` that is
 //! connected to the service or to PostgreSQL.
 //!
-//! The log keeps all records, so that another index can be built from it. `SubscribeOptions::purge` would give that up
-//! to free their space.
+//! The log has a limit on its disk space, at which uploads get HTTP status 503. The indexer frees space by purging what
+//! it has indexed, so the index then has the only copy of the documents, and cannot be rebuilt from the log.
 //!
 //! ```sh
 //! cargo run --example tenants
@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, LogRecord, OperationRecord, Row, Subscriptions, materialize};
-use stratalog::{Start, StreamId, StreamName, Uuid};
+use stratalog::ingest::{Ingest, IngestOptions, LogRecord, OperationRecord, Row, Subscriptions, materialize};
+use stratalog::{Error, Options, Start, StreamId, StreamName, SubscribeOptions, Uuid};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -27,6 +27,7 @@ use tokio::time::timeout;
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const CURSOR: &str = "indexer";
+const MAX_DISK_BYTES: u64 = 1 << 30;
 /// The number of records that a tenant may have waiting for the indexer.
 const MAX_BACKLOG: u64 = 100;
 /// How long a request waits for the indexer before it is refused.
@@ -42,7 +43,9 @@ async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let directory = tempfile::tempdir()?;
     let index = Arc::new(SearchIndex::default());
-    let service = Service::start(Ingest::open(directory.path())?, Arc::clone(&index))?;
+    let ingest =
+        IngestOptions::new().log(Options::new().max_disk_bytes(MAX_DISK_BYTES)).open(directory.path())?;
+    let service = Service::start(ingest, Arc::clone(&index))?;
 
     index.is_down.store(true, Ordering::SeqCst);
     let mut clients = JoinSet::new();
@@ -72,7 +75,10 @@ async fn run_client(service: Service, tenant: StreamId) -> Result<()> {
         let documents: Vec<_> = (0..10)
             .map(|n| OperationRecord::upsert(format!("{request}/{n}")).embedding([0.5, 1.0]))
             .collect();
-        service.upload(tenant, &documents).await?;
+        let (status, message) = service.handle_upload(tenant, &documents).await;
+        if status != 202 {
+            return Err(format!("HTTP status {status}: {message}").into());
+        }
     }
     service.limit_backlog(tenant, 0).await
 }
@@ -86,18 +92,31 @@ struct Service {
 impl Service {
     fn start(ingest: Ingest, index: Arc<SearchIndex>) -> Result<Self> {
         let runtime = Handle::current();
+        let options = SubscribeOptions::from(Start::cursor(CURSOR)).purge(true);
         // Callbacks run on the log's own threads, where they may block. Returning acknowledges the records.
-        let indexer = ingest.subscribe_all(Start::cursor(CURSOR), move |tenant, entries| {
+        let indexer = ingest.subscribe_all(options, move |tenant, entries| {
             runtime.block_on(async { timeout(INDEX_TIMEOUT, index.apply(tenant, entries)).await? })
         })?;
         Ok(Service { ingest, indexer: Arc::new(indexer) })
     }
 
-    /// Handles a request. The documents are durable when this returns, and are indexed in the background.
-    async fn upload(&self, tenant: StreamId, documents: &[OperationRecord]) -> Result<()> {
+    /// Handles a request, and returns its HTTP status and a message.
+    async fn handle_upload(&self, tenant: StreamId, documents: &[OperationRecord]) -> (u16, String) {
         if documents.iter().any(|document| document.id == TENANT_DELETED) {
-            return Err(format!("the ID {TENANT_DELETED} is reserved").into());
+            return (400, format!("the ID {TENANT_DELETED} is reserved"));
         }
+        let Err(error) = self.upload(tenant, documents).await else { return (202, "accepted".to_owned()) };
+        let status = match error.downcast_ref() {
+            // The log is full or the indexer is behind. Nothing was written, so the client can try again later.
+            Some(Error::DiskLimit { .. } | Error::TimedOut { .. } | Error::SubscriptionFailing { .. }) => 503,
+            Some(Error::Limit { .. } | Error::BatchSize { .. }) => 413,
+            _ => 500,
+        };
+        (status, error.to_string())
+    }
+
+    /// Stores documents. They are durable when this returns, and are indexed in the background.
+    async fn upload(&self, tenant: StreamId, documents: &[OperationRecord]) -> Result<()> {
         self.limit_backlog(tenant, MAX_BACKLOG).await?;
         self.ingest.collection(tenant).append_async(documents).await?;
         Ok(())

@@ -273,7 +273,7 @@ impl RpcClient {
         let message = match status.code() {
             Code::Unimplemented => format!(
                 "{} does not implement stratalog.v1.Ingest; use stratalogd's `listen` address, not a port for \
-                 Chroma",
+                 Chroma, or upgrade the service",
                 self.address
             ),
             _ => format!("{}: {}", self.address, status.message()),

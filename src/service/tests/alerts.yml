@@ -92,6 +92,17 @@ tests:
       - alertname: StratalogConsumerStuck
         eval_time: 16m
         exp_alerts: []
+  # Retention has passed a cursor, on a backend that does not count the purged records.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="stratalog"}', values: 1+0x20}
+      - {series: 'stratalog_cursor_lost_records{name="a"}', values: 3+0x20}
+      - {series: 'stratalog_cursor_lost_records{name="b"}', values: 0+0x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="StratalogRecordsDropped"}', value: 1}
   # Every other problem.
   - interval: 1m
     input_series:

@@ -132,12 +132,22 @@ def test_stuck_tenant_is_named_until_it_is_consumed(page: Page, tmp_path: Path) 
             ingest.collection(tenant).append([{"id": "a"}])
         page.call("Page.navigate", url=url)
         wait_for(lambda: "collections\n1,001\ncollections with records\n1\n" in page.text("#cards"))
-        assert page.text("#summary").startswith("Collection <i>stuck</i> has waited")
+        page.evaluate("getSelection().selectAllChildren(document.querySelector('#waiting td'))")
+        wait_for(lambda: page.text("#summary").startswith("Collection <i>stuck</i> has waited"))
+        assert page.evaluate("getSelection().toString()") == "<i>stuck</i>"
         assert re.fullmatch(r"<i>stuck</i>\t.*\t1\tindexer\s*", page.text("#waiting"))
 
         is_fixed.set()
         wait_for(lambda: page.text("#summary") == "Every consumer has caught up.")
         assert (page.text("#waiting").strip(), page.text("#lag output")) == ("none", "0 s")
+
+
+def test_consumer_that_has_lost_records_is_not_shown_as_caught_up(page: Page, tmp_path: Path) -> None:
+    with service(tmp_path, STRATALOG_RETENTION__PAST_CURSORS__MAX_AGE_SECONDS="1") as (ingest, url):
+        ingest.collection("notes").cursor("indexer").open()
+        ingest.collection("notes").append([{"id": "a"}])
+        page.call("Page.navigate", url=url)
+        wait_for(lambda: "dropped records of collection notes before consumer indexer" in page.text("#summary.error"))
 
 
 def test_compaction_is_shown_if_the_log_serves_chroma(page: Page, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ use futures_util::{Stream, TryStreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
@@ -257,7 +257,7 @@ async fn respond(mut stream: UnixStream, raft: Raft<Types, StateMachine>, machin
     let mut request = Vec::new();
     stream.read_to_end(&mut request).await?;
     let response = match serde_json::from_slice(&request)? {
-        Request::Append(request) => to_vec(&raft.append_entries(request).await?),
+        Request::Append(request) => to_vec(&raft.append_entries(request).await?.map_err(Refusal::from)),
         Request::Vote(request) => to_vec(&raft.vote(request).await?),
         Request::Snapshot(vote, meta, snapshot) => {
             to_vec(&raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await?)
@@ -266,6 +266,31 @@ async fn respond(mut stream: UnixStream, raft: Raft<Types, StateMachine>, machin
         Request::List => to_vec(&machine.state.lock().1),
     };
     Ok(stream.write_all(&response?).await?)
+}
+
+/// An [`AppendError`] on the wire, for which openraft defines no format.
+#[derive(Serialize, Deserialize)]
+enum Refusal {
+    Conflict(LogIdOf<Types>),
+    HigherVote(VoteOf<Types>),
+}
+
+impl From<AppendError<Types>> for Refusal {
+    fn from(error: AppendError<Types>) -> Self {
+        match error {
+            AppendError::Conflict { log_id, .. } => Refusal::Conflict(log_id),
+            AppendError::HigherVote(vote) => Refusal::HigherVote(vote),
+        }
+    }
+}
+
+impl From<Refusal> for AppendError<Types> {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Conflict(log_id) => AppendError::Conflict { log_id, hint: None },
+            Refusal::HigherVote(vote) => AppendError::HigherVote(vote),
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -302,8 +327,9 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Reply<AppendEntriesResponse<Types>> {
-        Ok(self.call(Request::Append(request)).await?)
+    ) -> Reply<AppendResult<Types>> {
+        let result: Reply<_, Refusal> = self.call(Request::Append(request)).await?;
+        Ok(result.map_err(AppendError::from))
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> Reply<VoteResponse<Types>> {

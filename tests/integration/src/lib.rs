@@ -9,6 +9,8 @@ mod guides {
     mod rust {}
     #[doc = include_str!("../../../docs/guide/ingest.md")]
     mod ingest {}
+    #[doc = include_str!("../../../docs/guide/disk-space.md")]
+    mod disk_space {}
     #[doc = include_str!("../../../docs/guide/vector-database.md")]
     mod vector_database {}
     #[doc = include_str!("../../../docs/guide/backup-and-recovery.md")]

@@ -48,6 +48,8 @@ pub struct Session {
     pub past_cursors: Limits,
     /// The size of the disk when the log is opened, until [`Op::FreeSpace`].
     pub capacity: Option<u64>,
+    /// Whether `max_disk_bytes` leaves about that much space instead, for the whole session.
+    pub has_disk_limit: bool,
     /// The operations to run.
     pub ops: Vec<Op>,
     /// The faults to inject.
@@ -288,6 +290,7 @@ impl Program {
         let sessions = (0..1 + source.below(3)).map(|_| {
             let mut session = Session::generate(source, false, durability, false);
             session.capacity = capacity;
+            session.has_disk_limit = capacity.is_some() && disk_seed & 2 == 0;
             session.up_to_cursors =
                 if source.one_in(2) { Limits::generate(source) } else { Limits::default() };
             session.past_cursors =
@@ -370,6 +373,7 @@ impl Session {
             up_to_cursors: if retention == 0 { expire_all } else { Limits::default() },
             past_cursors: if retention == 1 { expire_all } else { Limits::default() },
             capacity: None,
+            has_disk_limit: false,
             ops: Vec::new(),
             faults: Faults::generate(source),
             close: source.one_in(3),

@@ -43,6 +43,11 @@ impl Stats {
     }
 }
 
+const DISK_LIMIT: u64 = 16 << 20;
+
+/// A quarantined file that uses up most of [`DISK_LIMIT`], so that short programs reach it.
+const BALLAST: &str = "00000000000000000000-0.aside";
+
 /// Wraps the simulated disk before the log uses it. Tests of the checker use this to inject defects.
 pub type StorageWrapper = dyn Fn(&SimulatedStorage) -> Arc<dyn Storage> + Sync;
 
@@ -118,6 +123,7 @@ pub(crate) fn options(session: &Session) -> Options {
         .segment_bytes(scale * (64 << 10))
         .checkpoint_bytes(scale * (64 << 10))
         .witness_delay(Duration::from_millis(1))
+        .max_disk_bytes(session.has_disk_limit.then_some(DISK_LIMIT))
         .recycle(session.recycle)
         .maintenance(if session.threads { Maintenance::Threads } else { Maintenance::Caller })
 }
@@ -153,7 +159,7 @@ impl Run<'_> {
 
     fn run_session(&mut self, session: &Session) -> Result<(), Violation> {
         self.storage.write_back(session.write_back);
-        self.storage.set_capacity(session.capacity);
+        self.limit_space(session);
         if session.rewind_clock {
             self.storage.set_clock(500_000);
             self.batches.was_rewound = true;
@@ -176,6 +182,7 @@ impl Run<'_> {
             self.op = Some(index);
             self.stats.operations += 1;
             runner.step(self, op)?;
+            self.check_disk_limit(session)?;
             // After a crash, the log runs on, but nothing that it acknowledges reaches the disk.
             if self.storage.crashed().is_none() {
                 self.positions.save(&self.history.live);
@@ -194,6 +201,27 @@ impl Run<'_> {
         let result = self.crash(session.crash);
         drop(runner);
         result
+    }
+
+    fn limit_space(&self, session: &Session) {
+        let Some(capacity) = session.capacity.filter(|_| session.has_disk_limit) else {
+            return self.storage.set_capacity(session.capacity);
+        };
+        if self.session == 0 {
+            // The reserve file and the headroom take the extra space.
+            let ballast = self.storage.create(BALLAST, DISK_LIMIT - capacity - (768 << 10));
+            ballast.and_then(|file| file.sync()).and_then(|()| self.storage.sync_directory()).unwrap();
+        }
+        // A disk with a size counts each query of its free space as a fault, which allows for refusals.
+        self.storage.set_capacity(Some(u64::MAX));
+    }
+
+    fn check_disk_limit(&self, session: &Session) -> Result<(), Violation> {
+        let space = session.has_disk_limit.then(|| self.storage.space()).flatten();
+        match space.map_or(0, |space| space.total_bytes - space.available_bytes) {
+            ..=DISK_LIMIT => Ok(()),
+            used => Err(Violation::new("P9", "files within max_disk_bytes", format!("{used} bytes"))),
+        }
     }
 
     fn inject_faults(&self, faults: &Faults) {

@@ -105,6 +105,7 @@ impl<'a> SessionRunner<'a> {
             Op::Read => self.read(run, None)?,
             Op::Follow => self.follow(run)?,
             Op::Pull { stream } => self.pull(run, stream)?,
+            Op::FreeSpace if self.session.has_disk_limit => {}
             Op::FreeSpace => run.storage.set_capacity(None),
             Op::SkipSeqIds { gap } => self.skip_seq_ids(run, gap)?,
             Op::SkipOffsets { stream, gap } => self.skip_offsets(run, stream, gap)?,

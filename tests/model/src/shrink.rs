@@ -73,6 +73,7 @@ impl Shrinker<'_> {
             |session| session.rewind_clock = false,
             |session| session.up_to_cursors = Limits::default(),
             |session| session.past_cursors = Limits::default(),
+            |session| session.has_disk_limit = false,
             |session| session.capacity = None,
             |session| session.concurrent = false,
             |session| session.positioned_reads = false,

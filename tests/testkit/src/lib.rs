@@ -15,6 +15,7 @@ pub mod mirror;
 pub mod pull;
 pub mod records;
 pub mod shared_syncs;
+pub mod skips;
 pub mod takeover;
 #[cfg(unix)]
 pub mod unprivileged;

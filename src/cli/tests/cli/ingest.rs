@@ -381,3 +381,16 @@ fn collection_name_length_is_limited() {
     run_with(&format!("ingest --dir {dir}"), line(0, Some(&long)).as_bytes())
         .fails_with(3, "expected a name of 1 to 255 bytes");
 }
+
+#[test]
+fn load_stops_at_the_limit_on_disk_space_and_continues_under_a_higher_one() {
+    let tmp = TestDir::new();
+    let line = format!("{{\"id\": \"a\", \"document\": \"{}\"}}\n", "x".repeat(500_000));
+    let input = tmp.file("input.jsonl", line.repeat(32).as_bytes());
+    let dir = tmp.arg("log");
+    let load =
+        |limit| run(&format!("ingest {input} --dir {dir} --batch 1 --load-id a --max-disk-bytes {limit}"));
+    load("16MiB").fails_with(1, "max_disk_bytes of 16777216");
+    load("32MiB").success();
+    assert_eq!(run(&format!("cat --dir {dir} --fields id")).text().lines().count(), 32);
+}

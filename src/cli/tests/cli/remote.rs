@@ -355,6 +355,7 @@ fn inapplicable_options_are_rejected() {
         "stat http://log --segments",
         "cat http://log --skip-corrupt",
         "ingest --log http://log --durability sync",
+        "ingest --log http://log --max-disk-bytes 1GB",
     ] {
         run(command).fails_with(2, "applies only to");
     }

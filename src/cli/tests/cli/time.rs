@@ -127,6 +127,7 @@ fn stat_reports_cursors_overrun_by_retention() {
         text.contains("LOST") && text.contains("16 records") && text.contains("advanced to SeqId 60"),
         "{text}"
     );
+    assert!(run(&format!("cursors --dir {dir}")).text().starts_with("LOST"));
     run(&format!("subscribe --dir {dir} --collection b --cursor slow")).fails_with(1, "retention dropped");
     run(&format!("cursors --dir {dir} --collection b --advance slow --to {}", SeqId(60))).success();
     assert!(!run(&format!("stat --dir {dir}")).text().contains("LOST"));

@@ -118,7 +118,9 @@ class SubscriptionStatus:
     seq_id: int | None = None
     """The SeqId through which the collection has been consumed."""
     lag_records: int = 0
-    """The number of committed records in the range that remain to be consumed."""
+    """The number of committed records in the range that remain to be consumed.
+
+    If the service does not answer, the lag is reported as 0, with the state ``"retrying"`` and an error."""
     lag_seconds: float = 0.0
     """The age of the oldest of those records on the log's clock, or 0 if there is none. It is never negative."""
     delivered: int = 0

@@ -22,6 +22,11 @@ pub(super) struct CursorStats {
     pub(super) lag_records: u64,
     /// The age of the oldest unconsumed record, or 0 if there is none.
     pub(super) lag_seconds: f64,
+    /// The number of unconsumed records that retention has purged. They count until the cursor is advanced past them.
+    pub(super) lost_records: u64,
+    /// The name or ID of a collection that has lost such records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    overrun_collection: Option<String>,
     /// Whether the cursor is log-wide, in which case the totals include the collections that lack it.
     log_wide: bool,
 }
@@ -34,23 +39,27 @@ impl CursorStats {
         collections: &[CollectionInfo],
         lags: &[Lag<'_>],
     ) -> BTreeMap<String, CursorStats> {
-        let offsets: HashMap<_, _> =
-            collections.iter().map(|info| (info.id, info.status.log_offsets.clone())).collect();
+        let by_id: HashMap<_, _> = collections.iter().map(|info| (info.id, info)).collect();
         let (log_wide, cursors): (Vec<_>, Vec<_>) =
             cursors.iter().partition(|cursor| cursor.stream == StreamId::ALL);
         // A log-wide cursor lags by every record, except those that a collection's own cursor has passed.
         let whole_log = CursorStats {
-            collections: offsets.len() as u64,
-            lag_records: offsets.values().map(records).sum(),
-            lag_seconds: 0.0,
+            collections: collections.len() as u64,
+            lag_records: collections.iter().map(|info| records(&info.status.log_offsets)).sum(),
             log_wide: true,
+            ..CursorStats::default()
         };
         let mut consumers: BTreeMap<_, _> =
             log_wide.into_iter().map(|cursor| (cursor.name.as_str(), whole_log.clone())).collect();
         for cursor in cursors {
-            let Range { start, end } = offsets.get(&cursor.stream).cloned().unwrap_or_default();
+            let info = by_id.get(&cursor.stream);
+            let Range { start, end } = info.map(|info| info.status.log_offsets.clone()).unwrap_or_default();
             let next = cursor.log_offset.next().max(start).min(end);
             let stats = consumers.entry(&cursor.name).or_default();
+            if let Some(info) = info.filter(|_| cursor.log_offset.next() < start) {
+                stats.lost_records += records(&(cursor.log_offset.next()..start));
+                stats.overrun_collection = Some(info.name.clone().unwrap_or_else(|| info.id.to_string()));
+            }
             if stats.log_wide {
                 stats.lag_records = stats.lag_records.saturating_sub(records(&(start..next)));
             } else {
@@ -80,6 +89,8 @@ impl CursorStats {
             let other = totals.entry(OTHER_CURSORS.to_owned()).or_default();
             other.collections += stats.collections;
             other.lag_records += stats.lag_records;
+            other.lost_records += stats.lost_records;
+            other.overrun_collection = other.overrun_collection.take().or(stats.overrun_collection);
             other.lag_seconds = other.lag_seconds.max(stats.lag_seconds);
         }
         totals

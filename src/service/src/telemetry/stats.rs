@@ -125,8 +125,9 @@ struct BacklogStats {
 impl Stats {
     /// Queries the totals over all collections.
     fn query_totals(state: &State, bytes: &Sizes) -> RpcResult<Stats> {
-        let status = state.ingest.status()?;
+        // In the other order, a consumer that purges meanwhile would seem to have lost records.
         let mut collections = state.ingest.collections()?;
+        let status = state.ingest.status()?;
         let lags = state.ingest.admin().lags(&status.cursors, &collections)?;
         let cursors = CursorStats::by_name(&status.cursors, &collections, &lags);
         // Chroma's compactor lets small backlogs wait on purpose, and has statistics of its own.
@@ -273,6 +274,12 @@ impl Stats {
                 "Age of the oldest unconsumed record, by cursor name",
                 name,
                 cursor.lag_seconds,
+            );
+            set_named(
+                "cursor_lost_records",
+                "Records that retention has purged ahead of a cursor, by cursor name",
+                name,
+                cursor.lost_records as f64,
             );
         }
         for (kind, count) in &self.streams {

@@ -161,8 +161,8 @@ async fn lag_of_log_wide_cursor_includes_collections_that_lack_it() {
         metrics.contains(&format!("stratalog_cursor_lag_records{{name=\"indexer\"}} {lag}\n")),
         "{metrics}"
     );
-    let indexer = json!({ "collections": 4, "lag_records": lag, "log_wide": true });
-    let audit = json!({ "collections": 1, "lag_records": 10, "log_wide": false });
+    let indexer = json!({ "collections": 4, "lag_records": lag, "lost_records": 0, "log_wide": true });
+    let audit = json!({ "collections": 1, "lag_records": 10, "lost_records": 0, "log_wide": false });
     assert_eq!(cursors_on_page(), json!({ "audit": audit, "indexer": indexer }));
 
     assert!(ingest.retire_cursor("indexer").unwrap());
@@ -206,6 +206,38 @@ async fn stuck_tenant_is_named_until_it_is_consumed() {
     assert_eq!(lag_seconds(stratalog::internal::CHROMA_RETENTION_CURSOR), 0.0);
     client.close().unwrap();
     service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cursor_that_retention_has_passed_does_not_look_healthy() {
+    let options = stratalog::Options::new().retention_past_cursors(testkit::skips::retention());
+    let log = testkit::open(&options, &stratalog::storage::MemoryStorage::new());
+    let ingest = stratalog::ingest::IngestOptions::new().wrap(log.clone()).unwrap();
+    let service = TestServer::with_ingest(ingest, enable_status).await;
+    let status = service.status_address.unwrap();
+    let notes = log.stream("notes");
+    notes.cursor("indexer").open().unwrap();
+    (0..3).for_each(|_| _ = notes.append(["record"]).unwrap());
+    log.run_maintenance().unwrap();
+    wait_for_metric(status, "cursor_lost_records{name=\"indexer\"}", 2);
+    assert_eq!(status_json(status)["cursors"]["indexer"]["overrun_collection"], "notes");
+
+    notes.cursor("indexer").advance(log.committed()).unwrap();
+    wait_for_metric(status, "cursor_lost_records{name=\"indexer\"}", 0);
+    service.shutdown().await;
+}
+
+#[test]
+fn subscription_does_not_look_healthy_while_its_lag_is_unknown() {
+    let log = TestLog::directory_only();
+    let (daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+    let options = stratalog_client::ClientOptions::new().deadline(std::time::Duration::from_secs(3));
+    let client = options.connect(&format!("http://{address}")).unwrap();
+    let subscription = client.collection("notes").subscribe(stratalog::Start::Oldest, |_| Ok(())).unwrap();
+    daemon.terminate();
+    let status = subscription.status();
+    assert_eq!(status.state, stratalog::SubscriptionState::Retrying);
+    assert!(status.last_error.unwrap().starts_with("the lag is unknown"));
 }
 
 #[test]

@@ -144,6 +144,9 @@ pub struct SubscriptionStatus {
     /// closed before any record was consumed.
     pub log_offset: LogOffset,
     /// The number of committed records in the range that remain to be consumed, computed from log offsets.
+    ///
+    /// If a server does not answer, the lag is unknown and reported as zero. The state is then
+    /// [`Retrying`](SubscriptionState::Retrying), and `last_error` gives the reason.
     pub lag_records: u64,
     /// The age of the oldest of those records, or zero if there is none.
     ///

@@ -82,6 +82,10 @@ fn list_unvisited<'a>(
 }
 
 fn with_ages<'a>(backend: &dyn Backend, lags: Vec<Lag<'a>>) -> Result<Vec<Lag<'a>>> {
-    let ages = backend.ages(&Vec::from_iter(lags.iter().map(Lag::first_record)))?;
-    Ok(lags.into_iter().zip(ages).map(|(lag, age)| Lag { age, ..lag }).collect())
+    // Cursors often wait at the same record.
+    let records = Vec::from_iter(BTreeSet::from_iter(lags.iter().map(Lag::first_record)));
+    let ages: HashMap<_, _> = records.iter().zip(backend.ages(&records)?).collect();
+    let with_age =
+        |lag: Lag<'a>| Lag { age: ages.get(&lag.first_record()).copied().unwrap_or_default(), ..lag };
+    Ok(lags.into_iter().map(with_age).collect())
 }

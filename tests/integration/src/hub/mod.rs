@@ -17,6 +17,7 @@ mod pull;
 mod purges;
 mod ranges;
 mod sharing;
+mod skips;
 mod status;
 mod stress;
 mod turns;

@@ -125,8 +125,6 @@ fn search_tolerates_corruption() {
             log.read(..).unwrap().filter_map(Result::ok).map(|record| record.seq_id).collect();
         let check = |log: &Log, context: &str| {
             for instant in 1..=240 {
-                // Maintenance can commit a control record at any time, which moves the end of the log.
-                let earlier_end = log.committed().next();
                 let actual = log.first_seq_id_since(instant).unwrap();
                 let expected =
                     intact.iter().copied().find(|seq| seq.0 >= instant as u64).unwrap_or(SeqId(241));

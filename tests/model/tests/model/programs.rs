@@ -86,6 +86,7 @@ fn programs_cover_all_operations_and_faults() {
         "stream_bytes: Some",
         "log_bytes: Some",
         "capacity: Some",
+        "has_disk_limit: true",
         "WrongOffset",
         "Retry",
         "WrongSequence(",

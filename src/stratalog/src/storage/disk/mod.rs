@@ -61,7 +61,10 @@ impl DiskStorage {
 
     fn create_file(&self, name: &str) -> io::Result<File> {
         self.lock.check_held()?;
-        let file = self.directory.create_file(name)?;
+        let file = self
+            .directory
+            .create_file(name)
+            .map_err(|e| permissions::explain_denial(e, self.directory.path()))?;
         if self.file_system().overwrites_in_place() {
             file.lock_shared()?;
         }

@@ -1,0 +1,232 @@
+//! A log with `max_disk_bytes` never outgrows that limit, and can always be drained.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
+use stratalog::{
+    Batch, Durability, Error, ErrorKind, Log, Maintenance, Options, Resource, Retention, Start,
+    SubscribeOptions,
+};
+use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::{TIMEOUT, assert_clean, open, read_stream, segment_names, sized, stream, wait_until};
+
+const LIMIT: u64 = 16 << 20;
+const RECORD_BYTES: usize = 50_000;
+const MODES: [Durability; 2] = [Durability::Sync, Durability::Buffered(None)];
+
+/// Measures the files after each call, independently of the log.
+struct Meter {
+    disk: SimulatedStorage,
+    peak: AtomicU64,
+    calls: AtomicU64,
+}
+
+impl Meter {
+    fn used(&self) -> u64 {
+        let space = self.disk.space().unwrap();
+        space.total_bytes - space.available_bytes
+    }
+
+    fn assert_within(&self, limit: u64) {
+        let peak = self.peak.load(Ordering::SeqCst);
+        assert!((1..=limit).contains(&peak), "the files have reached {peak} bytes");
+    }
+}
+
+impl Hooks for Meter {
+    fn after(&self, _: &str, _: &str) -> io::Result<()> {
+        self.peak.fetch_max(self.used(), Ordering::SeqCst);
+        self.calls.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+
+    fn reports_space(&self) -> bool {
+        true
+    }
+}
+
+fn open_metered(options: &Options, disk: &SimulatedStorage) -> (Log, Arc<Meter>) {
+    disk.set_capacity(Some(1 << 40));
+    let meter = Meter { disk: disk.clone(), peak: 0.into(), calls: 0.into() };
+    let storage = WrappedStorage::new(Arc::new(disk.clone()), meter);
+    let meter = Arc::clone(&storage.hooks);
+    (options.open_storage(Arc::new(storage)).unwrap(), meter)
+}
+
+fn limited() -> Options {
+    Options::new().maintenance(Maintenance::Caller).max_disk_bytes(LIMIT)
+}
+
+/// Returns whether the log has accepted a record.
+fn try_append(log: &Log, id: u128, bytes: usize) -> bool {
+    match log.stream(stream(id)).append(Batch::one(vec![7; bytes])) {
+        Err(Error::DiskLimit { .. }) => false,
+        result => result.map(|_| true).unwrap(),
+    }
+}
+
+/// Appends to `streams` streams in turn until the first refusal, and returns the number of records.
+fn fill(log: &Log, streams: u128, bytes: usize) -> usize {
+    (0..100_000).take_while(|n| try_append(log, n % streams, bytes)).count()
+}
+
+#[test]
+fn backlog_takes_three_quarters_of_the_limit_whatever_the_size_of_a_batch() {
+    let limit = 64 << 20;
+    for bytes in sized(&[1_100_000][..], &[RECORD_BYTES, 720_000, 1_100_000, 2_200_000, 5_000_000]) {
+        let (log, meter) = open_metered(&limited().max_disk_bytes(limit), &SimulatedStorage::new(1));
+        let backlog = (fill(&log, 1, *bytes) * bytes) as u64;
+        assert!(backlog >= limit / 4 * 3, "{backlog} bytes in batches of {bytes}");
+        meter.assert_within(limit);
+    }
+}
+
+#[test]
+fn refusal_names_the_limit_and_touches_no_file() {
+    let (log, meter) = open_metered(&limited().segment_bytes(64 << 10), &SimulatedStorage::new(1));
+    fill(&log, 1, RECORD_BYTES);
+    let calls = meter.calls.load(Ordering::SeqCst);
+    let error = log.stream(stream(0)).append(["record"]).unwrap_err();
+    assert_eq!(meter.calls.load(Ordering::SeqCst), calls);
+    assert!(matches!(error, Error::DiskLimit { limit: LIMIT }) && error.is_volume_full());
+    assert_eq!(error.kind(), ErrorKind::Retry);
+    assert!(error.to_string().contains("max_disk_bytes of 16777216"), "{error}");
+    assert!(matches!(log.admin().check_writable(), Err(Error::DiskLimit { .. })));
+    assert_eq!(log.admin().disk_usage().unwrap().volume.unwrap().total_bytes, LIMIT);
+}
+
+#[test]
+fn smaller_volume_is_not_blamed_on_the_limit() {
+    let disk = SimulatedStorage::new(1);
+    disk.set_capacity(Some(2 << 20));
+    let log = open(&limited(), &disk);
+    let error = (0..100).find_map(|_| log.stream(stream(0)).append([vec![7; RECORD_BYTES]]).err()).unwrap();
+    assert!(matches!(error, Error::Io { .. }) && error.is_volume_full(), "{error}");
+}
+
+#[test]
+fn limit_and_batch_that_cannot_work_are_rejected() {
+    let result = limited().max_disk_bytes(LIMIT - 1).open_storage(Arc::new(MemoryStorage::new()));
+    assert!(matches!(result, Err(Error::OutOfRange { name, .. }) if &*name == "max_disk_bytes"));
+
+    let log = open(&limited(), &MemoryStorage::new());
+    let quarter = LIMIT as usize / 4;
+    let result = log.stream(stream(0)).append([vec![7; quarter]]);
+    assert!(matches!(result, Err(Error::Limit { resource: Resource::BatchBytes, .. })), "{result:?}");
+    assert_eq!(fill(&log, 1, quarter - 100), 2);
+}
+
+#[test]
+fn metadata_cannot_outgrow_the_limit() {
+    let (log, meter) = open_metered(&limited(), &SimulatedStorage::new(1));
+    fill(&log, 1, RECORD_BYTES);
+    let error = (1..2_000).find_map(|id| log.stream(stream(id)).set_attribute("key", [7; 4_000]).err());
+    assert!(matches!(error, Some(Error::DiskLimit { .. })), "{error:?}");
+    meter.assert_within(LIMIT);
+}
+
+#[test]
+fn queue_that_stays_full_keeps_whole_segments() {
+    let disk = SimulatedStorage::new(1);
+    let (log, meter) = open_metered(&limited(), &disk);
+    fill(&log, 1, RECORD_BYTES);
+    let mut appended = 0;
+    for _ in 0..100 {
+        let third = log.stream(stream(0)).read(..).unwrap().nth(2).unwrap().unwrap().seq_id;
+        log.stream(stream(0)).purge(third).unwrap();
+        appended += fill(&log, 1, RECORD_BYTES);
+        log.run_maintenance().unwrap();
+        assert!(segment_names(&disk).len() <= 32, "{:?}", segment_names(&disk));
+    }
+    assert!(appended >= 280, "{appended}");
+    meter.assert_within(LIMIT);
+}
+
+#[test]
+fn appends_resume_after_an_outage_beside_a_stuck_tenant() {
+    for (durability, streams) in MODES.into_iter().zip([8, sized(40, 1_000)]) {
+        let options = limited().maintenance(Maintenance::Threads).durability(durability);
+        let (log, meter) = open_metered(&options, &SimulatedStorage::new(1));
+        let is_up = Arc::new(AtomicBool::new(false));
+        let subscribe = |id| {
+            let is_up = Arc::clone(&is_up);
+            let options =
+                SubscribeOptions::from(Start::cursor("sink")).max_backoff(Duration::from_millis(100));
+            let consume =
+                move |_: &[_]| if is_up.load(Ordering::SeqCst) { Ok(()) } else { Err("down".into()) };
+            log.stream(stream(id)).subscribe(options.purge(true), consume).unwrap()
+        };
+        // Nothing consumes stream 0.
+        let subscriptions: Vec<_> = (1..streams).map(subscribe).collect();
+        let backlog = fill(&log, streams, RECORD_BYTES);
+        is_up.store(true, Ordering::SeqCst);
+        for n in 0..400 {
+            wait_until("the append is accepted", || try_append(&log, n % streams, RECORD_BYTES));
+        }
+        let mut delivered = 0;
+        for subscription in &subscriptions {
+            subscription.wait_for(log.committed(), TIMEOUT).unwrap();
+            delivered += subscription.status().delivered as usize;
+        }
+        assert_eq!(delivered + read_stream(&log, stream(0)).len(), backlog + 400);
+        meter.assert_within(LIMIT);
+    }
+}
+
+#[test]
+fn log_recovers_and_drains_within_the_limit_after_a_crash() {
+    let cases =
+        MODES.into_iter().flat_map(|mode| [RECORD_BYTES, 1_400_000, 4_000_000].map(|bytes| (mode, bytes)));
+    for (durability, bytes) in testkit::thinned(cases, 3) {
+        let options = limited().durability(durability);
+        let disk = SimulatedStorage::new(1);
+        let log = open(&options, &disk);
+        let appended = fill(&log, 2, bytes);
+        let cuts = (0..sized(1, 8)).map(|seed| (disk.after_power_cut(Survives::Chance(240), seed), true));
+        for (image, is_cut) in cuts.chain([(disk.after_kill(), false)]) {
+            let (log, meter) = open_metered(&options, &image);
+            assert_clean(&image);
+            if durability == Durability::Sync || !is_cut {
+                assert_eq!(testkit::read_all(&log).len(), appended);
+            }
+            (0..2).for_each(|id| _ = log.stream(stream(id)).purge(log.committed()).unwrap());
+            assert!(fill(&log, 1, bytes) >= appended / 2, "{durability:?}, {bytes} bytes");
+            meter.assert_within(LIMIT);
+        }
+    }
+}
+
+#[test]
+fn log_that_was_written_without_the_limit_opens_and_shrinks() {
+    // The smaller log is within the limit, but has no room for the copy that its recovery makes.
+    for (records, segment_bytes) in [(400, 64 << 20), (200, 8 << 20)] {
+        let disk = SimulatedStorage::new(1);
+        let unlimited = limited().max_disk_bytes(None).segment_bytes(segment_bytes);
+        let log = open(&unlimited.durability(Durability::Buffered(None)), &disk);
+        assert!((0..records).all(|n| try_append(&log, n % 2, RECORD_BYTES)));
+
+        let (log, meter) = open_metered(&limited(), &disk.after_kill());
+        assert_eq!(try_append(&log, 0, 1), meter.used() < LIMIT);
+        log.stream(stream(0)).delete().unwrap();
+        log.run_maintenance().unwrap();
+        assert_eq!(read_stream(&log, stream(1)).len() as u128, records / 2);
+        meter.peak.store(0, Ordering::SeqCst);
+        assert!(fill(&log, 1, RECORD_BYTES) > 0);
+        meter.assert_within(LIMIT);
+    }
+}
+
+#[test]
+fn retention_alone_keeps_the_directory_in_proportion() {
+    let retention = Retention::new().max_log_bytes(8 << 20);
+    let options = limited().max_disk_bytes(None).retention_past_cursors(retention);
+    let (log, meter) = open_metered(&options, &SimulatedStorage::new(1));
+    for _ in 0..100 {
+        assert!(try_append(&log, 0, 250_000));
+        log.run_maintenance().unwrap();
+    }
+    meter.assert_within(24 << 20);
+}
