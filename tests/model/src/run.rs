@@ -208,6 +208,10 @@ impl Run<'_> {
             return self.storage.set_capacity(session.capacity);
         };
         if self.session == 0 {
+            // A directory that has only the ballast would not be taken for a log.
+            let log =
+                Options::new().maintenance(Maintenance::Caller).open_storage(passthrough(&self.storage));
+            log.and_then(|log| log.checkpoint()).unwrap();
             // The reserve file and the headroom take the extra space.
             let ballast = self.storage.create(BALLAST, DISK_LIMIT - capacity - (768 << 10));
             ballast.and_then(|file| file.sync()).and_then(|()| self.storage.sync_directory()).unwrap();

@@ -152,8 +152,8 @@ impl<'a> SessionRunner<'a> {
 
     /// Returns whether an injected fault can explain a failure of the current operation.
     fn may_fail(&self, run: &Run<'_>) -> bool {
-        // A fault in a background thread may be reported by any later operation.
-        let since = if self.session.threads { 0 } else { self.injected };
+        // A fault in a background thread may be reported by any later operation, and the limit can refuse any.
+        let since = if self.session.threads || self.session.has_disk_limit { 0 } else { self.injected };
         run.may_fail(since) || self.poisoned
     }
 

@@ -63,7 +63,7 @@ impl Shrinker<'_> {
                 program.sessions[index].recoveries.remove(recovery);
             });
         }
-        let simplifications: [fn(&mut Session); 16] = [
+        let simplifications: [fn(&mut Session); _] = [
             |session| session.faults = Faults { crash_at: session.faults.crash_at, ..Faults::default() },
             |session| session.faults.crash_at = None,
             |session| session.faults.fail_sync = None,

@@ -385,7 +385,8 @@ fn collection_name_length_is_limited() {
 #[test]
 fn load_stops_at_the_limit_on_disk_space_and_continues_under_a_higher_one() {
     let tmp = TestDir::new();
-    let line = format!("{{\"id\": \"a\", \"document\": \"{}\"}}\n", "x".repeat(500_000));
+    let line =
+        format!("{{\"id\": \"a\", \"operation\": \"ADD\", \"document\": \"{}\"}}\n", "x".repeat(500_000));
     let input = tmp.file("input.jsonl", line.repeat(32).as_bytes());
     let dir = tmp.arg("log");
     let load =

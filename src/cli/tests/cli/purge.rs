@@ -36,12 +36,12 @@ fn cursor_lifecycle() {
         filtered["cursors"].as_array().unwrap().iter().map(|cursor| &cursor["cursor"]).collect();
     assert_eq!(names, ["mirror", "indexer"]);
     let text = cursors("").text();
-    assert_eq!(text.lines().count(), 3, "{text}");
+    assert_eq!(text.lines().count(), 4, "{text}");
     let text = cursors("--rollback indexer --to 2").text();
     assert_eq!(text, "cursor indexer is at SeqId 2 (log offset 0), 30 records behind\n");
     assert_eq!(cursors("--remove mirror --json").json()["cursor"], "mirror");
     assert_eq!(cursor_or_none(&dir, "mirror"), None);
-    assert_eq!(cursors("").text().lines().count(), 2);
+    assert_eq!(cursors("").text().lines().count(), 3);
 }
 
 #[test]

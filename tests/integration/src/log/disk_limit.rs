@@ -193,7 +193,13 @@ fn log_recovers_and_drains_within_the_limit_after_a_crash() {
                 assert_eq!(testkit::read_all(&log).len(), appended);
             }
             (0..2).for_each(|id| _ = log.stream(stream(id)).purge(log.committed()).unwrap());
-            assert!(fill(&log, 1, bytes) >= appended / 2, "{durability:?}, {bytes} bytes");
+            log.run_maintenance().unwrap();
+            let refilled = fill(&log, 1, bytes);
+            assert!(
+                refilled >= appended / 2,
+                "{durability:?}, {refilled} times {bytes} bytes: {:?}",
+                log.admin().disk_usage()
+            );
             meter.assert_within(LIMIT);
         }
     }

@@ -1,7 +1,6 @@
 //! Segment file management shared by the write path and maintenance.
 
 pub(crate) mod allocator;
-pub(crate) mod quota;
 pub(crate) mod reserve;
 pub(crate) mod segment_writer;
 pub(crate) mod unsynced;
@@ -86,9 +85,12 @@ impl SegmentStore {
 
     /// Returns the smallest segment that is worth starting when space is short.
     ///
-    /// A queue that stays full would otherwise fill each sliver that a purge frees, and break up into tiny files. Only a
-    /// small log, whose purges cannot free much more, settles for less than a whole segment.
+    /// A queue that stays full would otherwise fill each sliver that a purge frees, and break up into tiny files. A log
+    /// settles for less than a whole segment only if little more can be freed, because it is small or fully compacted.
     pub(crate) fn min_useful_capacity(&self) -> u64 {
+        if self.reserve.is_compacted() {
+            return MIN_SEGMENT_BYTES;
+        }
         let share = self.segments.used_bytes().unwrap_or(0) / 16;
         (share - share % MIN_SEGMENT_BYTES).max(MIN_SEGMENT_BYTES).min(self.reserve.segment_bytes())
     }

@@ -18,9 +18,9 @@ use std::sync::Arc;
 use crate::error::{ALLOCATE_SEGMENT, Error, Result};
 use crate::format::MIN_SEGMENT_BYTES;
 use crate::log::files::allocator;
-use crate::log::files::quota::Quota;
 use crate::segment::Segment;
 use crate::segment::names::RESERVE;
+use crate::storage::quota::Quota;
 use crate::storage::{self, Access, Space, Storage, file_ops, max_file_bytes};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
@@ -66,6 +66,8 @@ pub(crate) struct SpaceReserve {
     control_segment_started: AtomicBool,
     /// Whether the log may hold purged records that are not worth an automatic compaction.
     has_garbage: AtomicBool,
+    /// Whether an explicit compaction has run since the last purge.
+    is_compacted: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -93,6 +95,7 @@ impl SpaceReserve {
             reclaim_requested: AtomicBool::new(false),
             control_segment_started: AtomicBool::new(false),
             has_garbage: AtomicBool::new(false),
+            is_compacted: AtomicBool::new(false),
         }
     }
 
@@ -332,6 +335,14 @@ impl SpaceReserve {
 
     pub(crate) fn set_has_garbage(&self, has_garbage: bool) {
         self.has_garbage.store(has_garbage, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_compacted(&self, is_compacted: bool) {
+        self.is_compacted.store(is_compacted, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_compacted(&self) -> bool {
+        self.is_compacted.load(Ordering::Relaxed)
     }
 
     /// Adds the advice to compact the log if `error` reports a full volume, and that may help.

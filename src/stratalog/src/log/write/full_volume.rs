@@ -35,6 +35,7 @@ pub(crate) fn resume_appends(appender: &Appender, bytes: u64) -> Result<WriteGua
     drop(slot);
     let mut state = appender.lock_running()?;
     if std::mem::take(&mut state.target.volume_full)
+        && least > MIN_SEGMENT_BYTES
         && let Some(tail) = &mut state.target.position
     {
         // Leave room only for a witness, because a record would keep this small segment from being freed.

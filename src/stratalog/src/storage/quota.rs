@@ -1,6 +1,6 @@
 //! Presents a storage as a volume of [`max_disk_bytes`](crate::Options::max_disk_bytes).
 //!
-//! The rest of the log handles that volume like any other, with the help of its [reserve](super::reserve). The files are
+//! The rest of the log handles that volume like any other, with the help of its reserved space. The files are
 //! measured once, when the directory is locked, and each later change adjusts their total.
 
 use std::collections::HashMap;
@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::segment::names::{self, FileKind};
 use crate::storage::{Access, DirectoryEntry, Mapping, Space, Storage, StorageFile, StorageLock, file_ops};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,6 +25,8 @@ pub(crate) struct Quota {
     /// The storage without the limit.
     storage: Arc<dyn Storage>,
     limit: u64,
+    /// Selects the existing files that count, by name.
+    is_counted: fn(&str) -> bool,
     /// This changes only while `files` is locked.
     used: AtomicU64,
     is_suspended: AtomicBool,
@@ -41,10 +42,11 @@ struct FileSize {
 }
 
 impl Quota {
-    pub(crate) fn new(storage: Arc<dyn Storage>, limit: u64) -> Arc<Self> {
+    pub(crate) fn new(storage: Arc<dyn Storage>, limit: u64, is_counted: fn(&str) -> bool) -> Arc<Self> {
         Arc::new(Quota {
             storage,
             limit,
+            is_counted,
             used: AtomicU64::new(0),
             is_suspended: AtomicBool::new(false),
             files: Mutex::default(),
@@ -96,7 +98,7 @@ impl Quota {
         files.clear();
         let mut used = OVERHEAD_BYTES;
         for entry in self.storage.list().map_err(|error| Error::io("list", self.storage.name(), error))? {
-            if entry.is_file && !matches!(names::parse(&entry.name), FileKind::Foreign | FileKind::Lock) {
+            if entry.is_file && (self.is_counted)(&entry.name) {
                 let bytes = in_blocks(file_ops::size_by_name(self.storage.as_ref(), &entry.name)?);
                 used = used.saturating_add(bytes);
                 files.insert(
