@@ -216,7 +216,7 @@ impl Run<'_> {
             let ballast = self.storage.create(BALLAST, DISK_LIMIT - capacity - (768 << 10));
             ballast.and_then(|file| file.sync()).and_then(|()| self.storage.sync_directory()).unwrap();
         }
-        // A disk with a size counts each query of its free space as a fault, which allows for refusals.
+        // Only a disk with a size reports how much of it is used.
         self.storage.set_capacity(Some(u64::MAX));
     }
 
@@ -271,7 +271,9 @@ impl Run<'_> {
             if self.program.ingest || session.layer == Layer::Hub { session.layer } else { Layer::Log };
         let handle = match Handle::new(layer, &options(session), (self.wrap)(&self.storage)) {
             Ok(handle) => handle,
-            Err(_) if self.may_fail(injected) => return Ok(None),
+            Err(error) if self.may_fail(injected) && !matches!(error, Error::DiskLimit { .. }) => {
+                return Ok(None);
+            }
             Err(error) => {
                 return Err(Violation::new("P8", "successful recovery", error.to_string()));
             }

@@ -150,11 +150,11 @@ impl<'a> SessionRunner<'a> {
         run.history.mark_durable(self.follower.as_ref().map_or(0, |follower| follower.durable().0));
     }
 
-    /// Returns whether an injected fault can explain a failure of the current operation.
+    /// Returns whether an injected fault or the limit on disk space can explain a failure of the current operation.
     fn may_fail(&self, run: &Run<'_>) -> bool {
-        // A fault in a background thread may be reported by any later operation, and the limit can refuse any.
-        let since = if self.session.threads || self.session.has_disk_limit { 0 } else { self.injected };
-        run.may_fail(since) || self.poisoned
+        // A fault in a background thread may be reported by any later operation.
+        let since = if self.session.threads { 0 } else { self.injected };
+        run.may_fail(since) || self.poisoned || self.session.has_disk_limit
     }
 
     /// Returns whether a failed write may have been committed anyway. This happens when a background sync
@@ -165,7 +165,7 @@ impl<'a> SessionRunner<'a> {
 
     /// Returns whether any fault has been injected in this session.
     fn fault_injected(&self, run: &Run<'_>) -> bool {
-        run.may_fail(0)
+        run.may_fail(0) || self.session.has_disk_limit
     }
 
     fn is_expected_error(&self, run: &Run<'_>, error: &Error) -> bool {
