@@ -32,7 +32,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The disk is full. Purge or delete collections, or enlarge the volume.
+          summary: The disk is full. Purge or delete collections, or enlarge the volume or max_disk_bytes.
           description: >-
             `stratalog cursors` lists the cursors that hold back purges. A log-wide one does so in every collection.
             If a consumer is gone for good, remove its cursor with `--remove`, or with `--retire` if it is log-wide.

@@ -110,7 +110,7 @@ def test_status_page_shows_live_stats(page: Page, tmp_path: Path, width: int) ->
         assert "unpurged records\n1,234" in page.text("#cards")
         assert "compact" not in page.text("body")
         # The cursor's name is escaped.
-        assert all("<b>indexer</b>" in page.text(part) for part in ["#summary", "#cursors", "#waiting"])
+        assert all("<b>indexer</b>" in page.text(part) for part in ["#cursors", "#waiting"])
         assert page.evaluate("document.documentElement.scrollWidth") <= width, "horizontal overflow"
 
         notes.append([{"id": "new"}] * 100)

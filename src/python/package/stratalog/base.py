@@ -81,7 +81,7 @@ class Options(CommonOptions, total=False):
     """The limit on the total size of the log's files, at least 16 MiB. By default, there is none.
 
     Once the records take about four fifths of it, appends raise ``DiskLimitError`` until purges have freed space.
-    A batch may take at most a quarter of it."""
+    A batch may take at most an eighth of it, and a retention's ``max_log_bytes`` at most half."""
     checkpoint_bytes: int
     """The amount of data between checkpoints, which bounds recovery time. Buffered appends wait for the
     disk once twice this amount is unsynced. Defaults to 32 MiB."""

@@ -111,12 +111,15 @@ fn smaller_volume_is_not_blamed_on_the_limit() {
 fn limit_and_batch_that_cannot_work_are_rejected() {
     let result = limited().max_disk_bytes(LIMIT - 1).open_storage(Arc::new(MemoryStorage::new()));
     assert!(matches!(result, Err(Error::OutOfRange { name, .. }) if &*name == "max_disk_bytes"));
+    let options = limited().retention_past_cursors(Retention::new().max_log_bytes(LIMIT));
+    let result = options.open_storage(Arc::new(MemoryStorage::new()));
+    assert!(matches!(result, Err(Error::OutOfRange { name, .. }) if &*name == "max_log_bytes"));
 
     let log = open(&limited(), &MemoryStorage::new());
-    let quarter = LIMIT as usize / 4;
-    let result = log.stream(stream(0)).append([vec![7; quarter]]);
+    let eighth = LIMIT as usize / 8;
+    let result = log.stream(stream(0)).append([vec![7; eighth]]);
     assert!(matches!(result, Err(Error::Limit { resource: Resource::BatchBytes, .. })), "{result:?}");
-    assert_eq!(fill(&log, 1, quarter - 100), 2);
+    assert_eq!(fill(&log, 1, eighth - 100), 6);
 }
 
 #[test]
@@ -179,7 +182,7 @@ fn appends_resume_after_an_outage_beside_a_stuck_tenant() {
 #[test]
 fn log_recovers_and_drains_within_the_limit_after_a_crash() {
     let cases =
-        MODES.into_iter().flat_map(|mode| [RECORD_BYTES, 1_400_000, 4_000_000].map(|bytes| (mode, bytes)));
+        MODES.into_iter().flat_map(|mode| [RECORD_BYTES, 1_400_000, 2_000_000].map(|bytes| (mode, bytes)));
     for (durability, bytes) in testkit::thinned(cases, 3) {
         let options = limited().durability(durability);
         let disk = SimulatedStorage::new(1);
@@ -235,4 +238,27 @@ fn retention_alone_keeps_the_directory_in_proportion() {
         log.run_maintenance().unwrap();
     }
     meter.assert_within(24 << 20);
+}
+
+#[test]
+fn retention_makes_room_for_the_largest_batch() {
+    let options = limited().retention_past_cursors(Retention::new().max_log_bytes(LIMIT / 2));
+    let log = open(&options, &MemoryStorage::new());
+    for _ in 0..10 {
+        assert!(try_append(&log, 0, LIMIT as usize / 8 - 100));
+        log.run_maintenance().unwrap();
+    }
+}
+
+#[test]
+fn log_that_new_streams_have_filled_can_be_drained() {
+    let log = open(&limited().durability(Durability::Buffered(None)), &MemoryStorage::new());
+    let tenants = (0..).map(|n| log.stream(format!("tenant-{n:036}")));
+    let tenants: Vec<_> = tenants.take_while(|tenant| tenant.append([[7; 1_000]]).is_ok()).collect();
+    for name in ["indexer", "archiver"] {
+        tenants.iter().for_each(|tenant| _ = tenant.cursor(name).advance(log.committed()).unwrap());
+    }
+    tenants.iter().for_each(|tenant| _ = tenant.purge_consumed().unwrap());
+    log.run_maintenance().unwrap();
+    assert!(fill(&log, 1, RECORD_BYTES) > 50);
 }

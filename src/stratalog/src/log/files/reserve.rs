@@ -23,7 +23,7 @@ use crate::segment::names::RESERVE;
 use crate::storage::quota::Quota;
 use crate::storage::{self, Access, Space, Storage, file_ops, max_file_bytes};
 use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Size of the reserve file for a large log with small checkpoints on a volume of 32 MiB or more.
 const BASE_BYTES: u64 = 4 << 20;
@@ -49,6 +49,9 @@ const SEGMENTS_PER_VOLUME: u64 = 32;
 /// Space is considered low when fewer than this many segments would fit.
 const LOW_SPACE_SEGMENTS: u64 = 6;
 
+/// What a stream typically takes in a checkpoint once it has a name, a few cursors and a purge point.
+const CHECKPOINT_BYTES_PER_STREAM: u64 = 320;
+
 /// Manages the reserve file and enforces the headroom.
 #[derive(Debug)]
 pub(crate) struct SpaceReserve {
@@ -60,6 +63,8 @@ pub(crate) struct SpaceReserve {
     segment_bytes: u64,
     /// No other lock of the log is acquired while this one is held.
     file: Mutex<ReserveFile>,
+    /// The approximate number of streams.
+    streams: AtomicU64,
     /// Set when the volume fills up, to make maintenance reclaim space.
     reclaim_requested: AtomicBool,
     /// Set when a control-only segment is started, since its predecessor can then be freed.
@@ -92,6 +97,7 @@ impl SpaceReserve {
             volume_bytes: None,
             segment_bytes,
             file: Mutex::default(),
+            streams: AtomicU64::new(0),
             reclaim_requested: AtomicBool::new(false),
             control_segment_started: AtomicBool::new(false),
             has_garbage: AtomicBool::new(false),
@@ -158,6 +164,21 @@ impl SpaceReserve {
     /// Sizes the file for the two checkpoints that a purge writes, plus a replaced one that is still mapped.
     pub(crate) fn set_checkpoint_bytes(&self, bytes: u64) {
         self.update_target(|file| file.checkpoint_bytes = bytes);
+    }
+
+    pub(crate) fn set_streams(&self, streams: u64) {
+        self.streams.store(streams, Ordering::Relaxed);
+    }
+
+    /// Returns the part of the quota that checkpoints have yet to take. Draining a log enlarges them, because each
+    /// stream gains cursors and a purge point.
+    fn checkpoint_growth(&self) -> u64 {
+        if !self.has_quota() {
+            return 0;
+        }
+        let expected = self.streams.load(Ordering::Relaxed) * CHECKPOINT_BYTES_PER_STREAM;
+        // There are two checkpoints, and the reserve file has room for three more.
+        5 * expected.saturating_sub(self.file.lock().checkpoint_bytes)
     }
 
     /// Resizes the file for a log that consists of `segments`.
@@ -287,7 +308,7 @@ impl SpaceReserve {
                 .try_fold(free_bytes, u64::checked_sub)
                 .is_some()
         };
-        let needed = if is_allocated { 0 } else { capacity };
+        let needed = self.checkpoint_growth() + if is_allocated { 0 } else { capacity };
         if self.refill() && self.available().checked_sub(needed).is_some_and(has_headroom) {
             if let Some(quota) = &self.quota {
                 quota.enforce();

@@ -173,6 +173,7 @@ impl Checkpointer {
                 self.metadata.set_hints(checkpoint.streams.clone(), next_seq);
                 state.sequencer.streams.install(checkpoint.streams.clone());
                 state.sequencer.producers.install(checkpoint.producers.clone());
+                self.store.reserve.set_streams(state.sequencer.streams.estimated_count());
                 drop(state);
                 self.metadata.write().purged.install(&checkpoint);
                 telemetry::checkpoint_seconds(timer.seconds());
