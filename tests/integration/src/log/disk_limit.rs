@@ -145,6 +145,8 @@ fn queue_that_stays_full_keeps_whole_segments() {
         assert!(segment_names(&disk).len() <= 32, "{:?}", segment_names(&disk));
     }
     assert!(appended >= 280, "{appended}");
+    // The next purges free the oldest segment, so most of it must not be copied.
+    assert!(log.stats().compaction.read_bytes < 100 * RECORD_BYTES as u64, "{:?}", log.stats().compaction);
     meter.assert_within(LIMIT);
 }
 

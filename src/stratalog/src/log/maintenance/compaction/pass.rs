@@ -264,12 +264,14 @@ impl<'a> Pass<'a> {
 
     /// Returns the groups to rewrite, in order.
     fn pick(&mut self, mut candidates: Vec<Candidate>) -> Vec<Vec<Candidate>> {
-        let Compactor { options, appender, reclaimer, .. } = self.compactor;
+        let Compactor { options, store, appender, reclaimer, .. } = self.compactor;
         let conflicts = std::mem::take(&mut self.conflicts);
         if !conflicts.is_empty() {
             candidates.retain(|segment| conflicts.iter().any(|range| range.overlaps(segment.range)));
         }
-        if !self.rules.is_exhaustive && !appender.is_volume_full() {
+        let garbage: u64 = candidates.iter().map(Candidate::purged_bytes).sum();
+        let can_resume_appends = appender.is_volume_full() && garbage >= store.min_useful_capacity();
+        if !self.rules.is_exhaustive && !can_resume_appends {
             self.postpone_draining(&mut candidates);
         }
         // If space is short, each copy has to make room for the next.
