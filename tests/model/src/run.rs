@@ -159,7 +159,7 @@ impl Run<'_> {
 
     fn run_session(&mut self, session: &Session) -> Result<(), Violation> {
         self.storage.write_back(session.write_back);
-        self.limit_space(session);
+        self.limit_space(session).map_err(|error| Violation::new("P9", "a new log", error.to_string()))?;
         if session.rewind_clock {
             self.storage.set_clock(500_000);
             self.batches.was_rewound = true;
@@ -203,21 +203,23 @@ impl Run<'_> {
         result
     }
 
-    fn limit_space(&self, session: &Session) {
+    fn limit_space(&self, session: &Session) -> std::io::Result<()> {
         let Some(capacity) = session.capacity.filter(|_| session.has_disk_limit) else {
-            return self.storage.set_capacity(session.capacity);
+            self.storage.set_capacity(session.capacity);
+            return Ok(());
         };
         if self.session == 0 {
             // A directory that has only the ballast would not be taken for a log.
             let log =
                 Options::new().maintenance(Maintenance::Caller).open_storage(passthrough(&self.storage));
-            log.and_then(|log| log.checkpoint()).unwrap();
+            log?.checkpoint()?;
             // The reserve file and the headroom take the extra space.
-            let ballast = self.storage.create(BALLAST, DISK_LIMIT - capacity - (768 << 10));
-            ballast.and_then(|file| file.sync()).and_then(|()| self.storage.sync_directory()).unwrap();
+            self.storage.create(BALLAST, DISK_LIMIT - capacity - (768 << 10))?.sync()?;
+            self.storage.sync_directory()?;
         }
         // Only a disk with a size reports how much of it is used.
         self.storage.set_capacity(Some(u64::MAX));
+        Ok(())
     }
 
     fn check_disk_limit(&self, session: &Session) -> Result<(), Violation> {

@@ -55,7 +55,7 @@ def report_overlap(subscription: str, collection: str, error: str) -> None:
 
 
 def report_missed_records(subscription: str, collection: str, reason: str) -> None:
-    """Log that a consumer starts after purged records, or skips them. The reason names the collections or counts them."""
+    """Log that a consumer starts after purged records, or skips them. The reason says where."""
     if not is_thread_abandoned():
         logger.warning("subscription %s has missed records: %s", subscription, reason)
 

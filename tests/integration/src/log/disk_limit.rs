@@ -260,7 +260,7 @@ fn log_that_new_streams_have_filled_can_be_drained() {
     for name in ["indexer", "archiver"] {
         tenants.iter().for_each(|tenant| _ = tenant.cursor(name).advance(log.committed()).unwrap());
     }
-    tenants.iter().for_each(|tenant| _ = tenant.purge_consumed().unwrap());
+    log.apply_retention(&Retention::new().max_log_bytes(1)).unwrap();
     log.run_maintenance().unwrap();
     assert!(fill(&log, 1, RECORD_BYTES) > 50);
 }
