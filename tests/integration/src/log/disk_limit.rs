@@ -264,3 +264,14 @@ fn log_that_new_streams_have_filled_can_be_drained() {
     log.run_maintenance().unwrap();
     assert!(fill(&log, 1, RECORD_BYTES) > 50);
 }
+
+#[test]
+fn appends_resume_after_a_purge_that_empties_none_of_many_segments() {
+    let log =
+        open(&limited().segment_bytes(64 << 10).maintenance(Maintenance::Threads), &MemoryStorage::new());
+    fill(&log, 2, 30_000);
+    log.stream(stream(0)).purge(log.committed()).unwrap();
+    for _ in 0..50 {
+        wait_until("the append is accepted", || try_append(&log, 0, 30_000));
+    }
+}
