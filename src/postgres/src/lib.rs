@@ -41,6 +41,7 @@ mod status;
 mod store;
 mod timeline;
 mod tls;
+mod vacuum;
 mod version;
 mod watch;
 

@@ -77,6 +77,8 @@ impl PostgresOptions {
     ///
     /// The connection of a timed-out request counts toward the limit until its server process finishes. One
     /// connection is reserved for monitoring such processes. A connection is closed once it has been unused for 30 seconds.
+    ///
+    /// A handle that purges many records also vacuums their table, unless it has fewer than four connections.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections;

@@ -46,6 +46,11 @@ const SETTINGS: [&str; 9] = [
     "idle_in_transaction_session_timeout = '60s'",
 ];
 
+/// The server cancels autovacuum once another process has waited `deadlock_timeout` for its lock.
+const OUTWAIT_AUTOVACUUM: &str = "
+    select set_config('lock_timeout', least(setting::bigint + 3000, max_val::bigint)::text, false)
+    from pg_settings where name = 'deadlock_timeout'";
+
 /// The first eight hex digits of a WAL file's name are its timeline. The column is null on a standby.
 const SERVER_STATE: &str = "select pg_backend_pid() as pid, clock_timestamp() as clock,
     case when not pg_is_in_recovery() then left(pg_walfile_name(pg_current_wal_lsn()), 8) end as timeline,
@@ -380,6 +385,21 @@ impl Session {
     /// Runs one or more statements without parameters in the current transaction.
     pub(crate) async fn run(&self, sql: &str) -> Result<(), Failure> {
         Ok(self.connection.client.batch_execute(sql).await?)
+    }
+
+    /// Runs a `VACUUM` command. If this fails or is cancelled, the session must be closed.
+    ///
+    /// The command cannot run in a transaction, so behind a pooler it has the role's own timeouts.
+    pub(crate) async fn vacuum(&mut self, command: &str) -> Result<(), Failure> {
+        if self.own_process.is_none() {
+            return self.run(command).await;
+        }
+        self.busy_process.set(self.own_process);
+        self.run(OUTWAIT_AUTOVACUUM).await?;
+        self.run(command).await?;
+        self.run(&self.config.settings("session")).await?;
+        self.busy_process.set(None);
+        Ok(())
     }
 
     /// Commits the transaction, unless it fails `check` by the time that the server gets to it.

@@ -20,6 +20,7 @@ use crate::commit::CANCELLATION;
 use crate::database::Database;
 use crate::failure::decode_error;
 use crate::query::{Param, Query, Response, get, get_u64, params, to_bigint, uuid};
+use crate::vacuum::DeletedBytes;
 
 const COLLECTION: &str = "select *, seq_at(id, purged_offset) as purged_seq from collections where id = $1";
 /// Finds fully purged rows that were left behind, for example because the purging process exited.
@@ -70,8 +71,9 @@ pub(crate) struct Store {
     pub(crate) last_append: Mutex<(StreamId, SeqId)>,
     /// Limits the connections that appends and saves occupy while they wait for a lock.
     pub(crate) lock_waits: Arc<Semaphore>,
-    /// Limits the connections that delete purged rows in the background.
-    reclaims: Semaphore,
+    /// Limits the connections that delete purged rows in the background, or vacuum them.
+    pub(crate) background: Arc<Semaphore>,
+    pub(crate) deleted: DeletedBytes,
     /// The arguments of [`spawn_reclaim`](Self::spawn_reclaim) whose tasks are waiting for a permit.
     waiting_reclaims: Mutex<HashSet<Option<StreamId>>>,
     timeout: Duration,
@@ -82,7 +84,8 @@ impl Store {
         Store {
             runtime,
             lock_waits: Arc::new(Semaphore::new(database.pool.capacity.div_ceil(4))),
-            reclaims: Semaphore::new(database.pool.capacity.div_ceil(8)),
+            background: Arc::new(Semaphore::new(database.pool.capacity.div_ceil(8))),
+            deleted: DeletedBytes::default(),
             waiting_reclaims: Mutex::default(),
             database,
             cache: Arc::default(),
@@ -216,7 +219,7 @@ impl Store {
         }
         let store = Arc::clone(self);
         self.runtime.spawn(async move {
-            let _permit = store.reclaims.acquire().await;
+            let _permit = store.background.acquire().await;
             store.waiting_reclaims.lock().remove(&id);
             let result = match id {
                 Some(id) => store.reclaim(vec![uuid(id)]).await,
@@ -244,8 +247,13 @@ impl Store {
         let sql = "select * from delete_purged_batches($1, $2)";
         let query =
             Query { is_shared: ids.len() > 1, ..Query::maintenance(sql, params![ids, MAX_RECLAIM_ROWS]) };
-        while self.database.call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
-        Ok(())
+        loop {
+            let response = self.database.call(&query, self.deadline()).await?;
+            self.deleted.add(get_u64(response.row()?, "deleted_bytes")?);
+            if get_u64(response.row()?, "found_rows")? < MAX_RECLAIM_ROWS as u64 {
+                return Ok(());
+            }
+        }
     }
 
     /// Deletes purged rows and expired deduplication entries.

@@ -1,4 +1,4 @@
-//! Background tasks that poll for appends by other processes, tick the log's clock and reclaim purged rows.
+//! Background tasks that poll for appends by other processes, tick the log's clock, and reclaim and vacuum purged rows.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use tokio::time::{self, Instant};
 
 use crate::poll::Poller;
 use crate::store::Store;
+use crate::vacuum::Vacuum;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,6 +36,8 @@ pub(crate) fn spawn(store: &Arc<Store>) {
     });
     store.runtime.spawn(tick_periodically(Arc::downgrade(store)));
     store.runtime.spawn(reclaim_periodically(Arc::downgrade(store)));
+    let pool = Arc::clone(&store.database.pool);
+    store.runtime.spawn(Vacuum::new(pool, Arc::clone(&store.background), store.deleted.clone()).run());
 }
 
 async fn poll_periodically(store: Weak<Store>, last_success: Arc<Mutex<Instant>>) {

@@ -31,6 +31,12 @@ pub(crate) struct Options {
         conflicts_with_all = ["only", "csv", "rounds"]
     )]
     pub(crate) sustain: Option<u32>,
+    /// With --sustain, stop the consumer for this long, after the first minute
+    #[arg(long, value_name = "SECONDS", default_value_t = 0, requires = "sustain")]
+    outage: u64,
+    /// With --sustain, first store this many MiB of records that are never purged
+    #[arg(long, value_name = "MIB", default_value_t = 0, requires = "sustain")]
+    retain: u32,
     /// Run one round, and print its values
     #[arg(long, hide = true, value_parser = workload::find)]
     pub(crate) round_of: Option<Workload>,
@@ -50,7 +56,13 @@ impl Options {
 
     /// Appends `rate` MiB a second, and prints the size of the database over time.
     pub(crate) fn record_sizes(&self, rate: u32) -> Result<()> {
-        sustained::run(rate, Duration::from_secs(self.seconds), std::io::stdout())
+        let load = sustained::Load {
+            rate,
+            duration: Duration::from_secs(self.seconds),
+            outage: Duration::from_secs(self.outage),
+            retained_mib: self.retain,
+        };
+        load.run(std::io::stdout())
     }
 
     /// Runs every selected workload, and prints a table of the medians.

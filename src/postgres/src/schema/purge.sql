@@ -29,8 +29,9 @@ end $$;
 --
 -- A purge of up to `max_deleted` records also deletes their rows. Each outcome has the purge point, and the number of
 -- newly purged records whose rows are left to `delete_purged_batches`.
-create function purge_collections(targets uuid[], offsets bigint[], only_cursor bytea, max_deleted int)
-returns outcome[] language plpgsql as $$
+create function purge_collections(
+    targets uuid[], offsets bigint[], only_cursor bytea, max_deleted int, out results outcome[], out deleted_bytes bigint
+) language plpgsql as $$
 declare
     loaded record;
     state collections;
@@ -38,8 +39,8 @@ declare
     unneeded record;
     row_ids tid[];
     changed collections[];
-    results outcome[];
 begin
+    deleted_bytes := 0;
     for loaded in
         select collections,
             least(requested, (select cursor_offset from slowest_cursor(target, purged_offset, only_cursor))) as upto
@@ -57,6 +58,7 @@ begin
             unneeded := lock_purged_rows(state.id, state.purged_offset, state.purged_offset + record_count);
             row_ids := row_ids || unneeded.row_ids;
             state.stored_bytes := state.stored_bytes - unneeded.size;
+            deleted_bytes := deleted_bytes + unneeded.size;
         end if;
         if record_count > 0 then
             state.purged_offset := state.purged_offset + record_count;
@@ -67,7 +69,6 @@ begin
     end loop;
     delete from batches where ctid = any(row_ids);
     perform store_collections(changed);
-    return results;
 end $$;
 
 -- Moves the purge point to `seq`, or to the slowest cursor if `seq` is null. Returns the purge point and
@@ -84,7 +85,7 @@ begin
         results := result('blocked_by_cursor', slowest.cursor_offset);
         blocking_cursor := slowest.cursor_name;
     else
-        results := purge_collections(array[target], array[upto], null, max_deleted => 0);
+        results := (purge_collections(array[target], array[upto], null, max_deleted => 0)).results;
         results := result('done', results[1].log_offset, (slowest.cursor_name is not null)::int);
     end if;
 end $$;
@@ -105,7 +106,7 @@ begin
         perform move_cursor(id, cursor_name, cursor_generation, purged_offset)
         from unnest(states), missing_cursors(id) where id is not null;
     end if;
-    results := purge_collections(array(select id from unnest(states)), offsets, only_cursor, max_deleted => 0);
+    results := (purge_collections(array(select id from unnest(states)), offsets, only_cursor, max_deleted => 0)).results;
     return store_results(caller_id, request, results);
 end $$;
 
@@ -135,9 +136,10 @@ begin
     return cutoff;
 end $$;
 
--- Deletes up to `max_rows` fully purged rows of `targets`, and returns the number found. A concurrent call
--- may delete some of them first.
-create function delete_purged_batches(targets uuid[], max_rows int) returns bigint language plpgsql as $$
+-- Deletes up to `max_rows` fully purged rows of `targets`. A concurrent call may delete some of the rows that this one
+-- has found, and `deleted_bytes` then excludes them.
+create function delete_purged_batches(targets uuid[], max_rows int, out found_rows bigint, out deleted_bytes bigint)
+language plpgsql as $$
 declare
     ids uuid[];
     sizes bigint[];
@@ -156,7 +158,7 @@ begin
     with deleted as (
         delete from batches where ctid = any(purged_rows) returning collection, octet_length(records) as size
     )
-    select array_agg(collection), array_agg(bytes) into ids, sizes
+    select array_agg(collection), array_agg(bytes), coalesce(sum(bytes), 0) into ids, sizes, deleted_bytes
     from (select collection, sum(size) as bytes from deleted group by collection) sums;
     -- The collections are locked last, so that appends do not wait for the deletion. A list keeps some of them locked
     -- while it waits for another, so it gives up soon.
@@ -165,5 +167,5 @@ begin
     end if;
     perform from collections where id = any(ids) order by id for no key update;
     update collections set stored_bytes = stored_bytes - sizes[array_position(ids, id)] where id = any(ids);
-    return cardinality(purged_rows);
+    found_rows := cardinality(purged_rows);
 end $$;

@@ -72,27 +72,29 @@ end $$;
 
 -- Applies saves of distinct cursors. A success has the fields that `purge_collections` returns, and its status is
 -- 'repeated' if the cursor was in place already.
-create function save_cursors(saves save_input[], may_wait boolean)
-returns response language plpgsql set plan_cache_mode = force_generic_plan set enable_bitmapscan = off as $$
+create function save_cursors(saves save_input[], may_wait boolean, out reported response, out deleted_bytes bigint)
+language plpgsql set plan_cache_mode = force_generic_plan set enable_bitmapscan = off as $$
 declare
     advanced record := advance_cursors(saves, lock_saves(saves, may_wait));
     results outcome[] := advanced.results;
     -- The indexes and the collections of the saves that go on to purge.
     purging int[];
     targets uuid[];
-    points outcome[];
+    purged record;
     point outcome;
     i int;
 begin
+    deleted_bytes := 0;
     select array_agg(ordinality), array_agg(distinct target) into purging, targets
     from unnest(saves, results) with ordinality where purge and status in ('done', 'repeated');
     if targets is not null then
         -- A few records are not worth another transaction, but producers must not wait for the deletion of many.
-        points := purge_collections(targets, null, null, max_deleted => 32);
+        purged := purge_collections(targets, null, null, max_deleted => 32);
+        deleted_bytes := purged.deleted_bytes;
         foreach i in array purging loop
-            point := points[array_position(targets, saves[i].target)];
+            point := purged.results[array_position(targets, saves[i].target)];
             results[i] := make_outcome(results[i].status, point.log_offset, point.number);
         end loop;
     end if;
-    return report_list(advanced.newest, results);
+    reported := report_list(advanced.newest, results);
 end $$;

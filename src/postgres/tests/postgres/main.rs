@@ -34,5 +34,6 @@ mod service;
 mod support;
 mod tenants;
 mod upgrades;
+mod vacuum;
 
 testkit::limit_run_time!();

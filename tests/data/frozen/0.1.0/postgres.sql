@@ -750,7 +750,7 @@ end $$;
 -- Name: delete_purged_batches(uuid[], integer); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.delete_purged_batches(targets uuid[], max_rows integer) RETURNS bigint
+CREATE FUNCTION stratalog.delete_purged_batches(targets uuid[], max_rows integer, OUT found_rows bigint, OUT deleted_bytes bigint) RETURNS record
     LANGUAGE plpgsql
     AS $$
 declare
@@ -771,7 +771,7 @@ begin
     with deleted as (
         delete from batches where ctid = any(purged_rows) returning collection, octet_length(records) as size
     )
-    select array_agg(collection), array_agg(bytes) into ids, sizes
+    select array_agg(collection), array_agg(bytes), coalesce(sum(bytes), 0) into ids, sizes, deleted_bytes
     from (select collection, sum(size) as bytes from deleted group by collection) sums;
     -- The collections are locked last, so that appends do not wait for the deletion. A list keeps some of them locked
     -- while it waits for another, so it gives up soon.
@@ -780,7 +780,7 @@ begin
     end if;
     perform from collections where id = any(ids) order by id for no key update;
     update collections set stored_bytes = stored_bytes - sizes[array_position(ids, id)] where id = any(ids);
-    return cardinality(purged_rows);
+    found_rows := cardinality(purged_rows);
 end $$;
 
 
@@ -1372,7 +1372,7 @@ begin
         results := result('blocked_by_cursor', slowest.cursor_offset);
         blocking_cursor := slowest.cursor_name;
     else
-        results := purge_collections(array[target], array[upto], null, max_deleted => 0);
+        results := (purge_collections(array[target], array[upto], null, max_deleted => 0)).results;
         results := result('done', results[1].log_offset, (slowest.cursor_name is not null)::int);
     end if;
 end $$;
@@ -1382,7 +1382,7 @@ end $$;
 -- Name: purge_collections(uuid[], bigint[], bytea, integer); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.purge_collections(targets uuid[], offsets bigint[], only_cursor bytea, max_deleted integer) RETURNS stratalog.outcome[]
+CREATE FUNCTION stratalog.purge_collections(targets uuid[], offsets bigint[], only_cursor bytea, max_deleted integer, OUT results stratalog.outcome[], OUT deleted_bytes bigint) RETURNS record
     LANGUAGE plpgsql
     AS $$
 declare
@@ -1392,8 +1392,8 @@ declare
     unneeded record;
     row_ids tid[];
     changed collections[];
-    results outcome[];
 begin
+    deleted_bytes := 0;
     for loaded in
         select collections,
             least(requested, (select cursor_offset from slowest_cursor(target, purged_offset, only_cursor))) as upto
@@ -1411,6 +1411,7 @@ begin
             unneeded := lock_purged_rows(state.id, state.purged_offset, state.purged_offset + record_count);
             row_ids := row_ids || unneeded.row_ids;
             state.stored_bytes := state.stored_bytes - unneeded.size;
+            deleted_bytes := deleted_bytes + unneeded.size;
         end if;
         if record_count > 0 then
             state.purged_offset := state.purged_offset + record_count;
@@ -1421,7 +1422,6 @@ begin
     end loop;
     delete from batches where ctid = any(row_ids);
     perform store_collections(changed);
-    return results;
 end $$;
 
 
@@ -1444,7 +1444,7 @@ begin
         perform move_cursor(id, cursor_name, cursor_generation, purged_offset)
         from unnest(states), missing_cursors(id) where id is not null;
     end if;
-    results := purge_collections(array(select id from unnest(states)), offsets, only_cursor, max_deleted => 0);
+    results := (purge_collections(array(select id from unnest(states)), offsets, only_cursor, max_deleted => 0)).results;
     return store_results(caller_id, request, results);
 end $$;
 
@@ -1633,7 +1633,7 @@ $$;
 -- Name: save_cursors(stratalog.save_input[], boolean); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
-CREATE FUNCTION stratalog.save_cursors(saves stratalog.save_input[], may_wait boolean) RETURNS stratalog.response
+CREATE FUNCTION stratalog.save_cursors(saves stratalog.save_input[], may_wait boolean, OUT reported stratalog.response, OUT deleted_bytes bigint) RETURNS record
     LANGUAGE plpgsql
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_bitmapscan TO 'off'
@@ -1644,21 +1644,23 @@ declare
     -- The indexes and the collections of the saves that go on to purge.
     purging int[];
     targets uuid[];
-    points outcome[];
+    purged record;
     point outcome;
     i int;
 begin
+    deleted_bytes := 0;
     select array_agg(ordinality), array_agg(distinct target) into purging, targets
     from unnest(saves, results) with ordinality where purge and status in ('done', 'repeated');
     if targets is not null then
         -- A few records are not worth another transaction, but producers must not wait for the deletion of many.
-        points := purge_collections(targets, null, null, max_deleted => 32);
+        purged := purge_collections(targets, null, null, max_deleted => 32);
+        deleted_bytes := purged.deleted_bytes;
         foreach i in array purging loop
-            point := points[array_position(targets, saves[i].target)];
+            point := purged.results[array_position(targets, saves[i].target)];
             results[i] := make_outcome(results[i].status, point.log_offset, point.number);
         end loop;
     end if;
-    return report_list(advanced.newest, results);
+    reported := report_list(advanced.newest, results);
 end $$;
 
 

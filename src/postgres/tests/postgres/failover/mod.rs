@@ -16,7 +16,8 @@ use testkit::{idempotent, wait_until};
 
 use self::cluster::Cluster;
 use self::workload::Workload;
-use crate::support::{collection, record, retry_timeouts, schema};
+use crate::support::{collection, options, record, retry_timeouts, schema};
+use crate::vacuum::{STEP_MIB, THROTTLE, churn};
 
 /// Allows for Patroni's 20-second lease, plus a margin for slow machines.
 const MAX_DOWNTIME: Duration = Duration::from_secs(60);
@@ -99,6 +100,26 @@ fn survives_partitioned_primary() {
         workload.wait_for_ack();
         cluster.nodes.control("heal", primary);
     });
+}
+
+#[test]
+#[ignore = "needs three nodes"]
+fn vacuum_moves_to_the_new_primary() {
+    let cluster = Cluster::start();
+    let address = format!("{}?{THROTTLE}", cluster.nodes.address);
+    let log =
+        options(&schema()).allow_single_node(false).deadline(2 * MAX_DOWNTIME).connect(&address).unwrap();
+    let vacuums = "select count(*) from pg_stat_activity where state = 'active' and query like 'vacuum%'";
+    let is_vacuuming = |node| cluster.query(node, vacuums).as_deref() == Some("1");
+    let primary = cluster.primary();
+    let standbys = cluster.standbys();
+    churn(&log, STEP_MIB);
+    wait_until("the vacuum starts", || is_vacuuming(primary));
+    // A frozen server neither answers nor closes the connection.
+    cluster.nodes.control("freeze", primary);
+    churn(&log, STEP_MIB);
+    wait_until("a vacuum starts on the new primary", || standbys.iter().copied().any(is_vacuuming));
+    cluster.nodes.control("thaw", primary);
 }
 
 #[test]
