@@ -30,12 +30,16 @@ create function jump_from(newest bigint, chance float8) returns bigint language 
     from current_unix_micros() micros
 $$;
 
+create function continue_seq_ids(next_seq bigint) returns void language sql as $$
+    update metadata set min_seq = next_seq where min_seq < next_seq
+$$;
+
 -- Starts a span after log offset `base` of a locked collection. Of the spans that start before the purge point, the
 -- newest 1,000 are kept.
 create function start_span(state collections, base bigint) returns spans language plpgsql as $$
 declare
     seq bigint := case when (select is_open from newest_span(state.id)) then state.newest_seq + 1
-        else jump_from(state.newest_seq, random()) end;
+        else jump_from(greatest(state.newest_seq, (select min_seq from metadata)), random()) end;
     started spans;
 begin
     delete from spans where collection = state.id and base_seq <= (

@@ -5,7 +5,9 @@ create table metadata (
     version int not null,
     log_id uuid primary key,
     -- Whether a migration has replaced the log, which then accepts no writes.
-    is_migrated boolean not null default false
+    is_migrated boolean not null default false,
+    -- New spans start after this SeqId. A migration sets it, so that it continues the SeqIds of its source.
+    min_seq bigint not null default 0
 );
 
 -- A single row that holds the log's clock, which measures ages. Unlike the server's clock, it does not jump.

@@ -569,6 +569,17 @@ end $$;
 
 
 --
+-- Name: continue_seq_ids(bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.continue_seq_ids(next_seq bigint) RETURNS void
+    LANGUAGE sql
+    AS $$
+    update metadata set min_seq = next_seq where min_seq < next_seq
+$$;
+
+
+--
 -- Name: current_history(); Type: FUNCTION; Schema: stratalog; Owner: -
 --
 
@@ -1806,7 +1817,7 @@ CREATE FUNCTION stratalog.start_span(state stratalog.collections, base bigint) R
     AS $$
 declare
     seq bigint := case when (select is_open from newest_span(state.id)) then state.newest_seq + 1
-        else jump_from(state.newest_seq, random()) end;
+        else jump_from(greatest(state.newest_seq, (select min_seq from metadata)), random()) end;
     started spans;
 begin
     delete from spans where collection = state.id and base_seq <= (
@@ -2042,7 +2053,8 @@ CREATE TABLE stratalog.epochs (
 CREATE TABLE stratalog.metadata (
     version integer NOT NULL,
     log_id uuid NOT NULL,
-    is_migrated boolean DEFAULT false NOT NULL
+    is_migrated boolean DEFAULT false NOT NULL,
+    min_seq bigint DEFAULT 0 NOT NULL
 );
 
 

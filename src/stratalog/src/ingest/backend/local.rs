@@ -301,6 +301,10 @@ impl Backend for LocalBackend {
         self.engine().gap_writer().continue_streams(starts)
     }
 
+    fn continue_seq_ids(&self, next: SeqId) -> Result<()> {
+        self.log.admin().continue_at(next)
+    }
+
     fn delete(&self, id: StreamId) -> Result<()> {
         Cancellation::check_current()?;
         super::check_deletable(id, &self.attributes(id)?)?;

@@ -337,6 +337,11 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("continuing many collections at once"))
     }
 
+    /// Makes the first record of each collection of a new log get the SeqId `next` or a later one. Unsupported by default.
+    fn continue_seq_ids(&self, _next: SeqId) -> Result<()> {
+        Err(self.info().unsupported("continuing the SeqIds of another log"))
+    }
+
     /// Deletes a collection's records, cursors, attributes and name.
     fn delete(&self, id: StreamId) -> Result<()>;
 
