@@ -14,6 +14,7 @@ import statistics
 import sys
 import tempfile
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -50,7 +51,7 @@ def direct(url, pool, directory, stored_at):
 
         def write(producer, record):
             fields = [record["embedding"], record["document"], None, example.to_json(record["metadata"])]
-            connections[producer].execute(example.UPSERT, [f"tenant-{producer}", record["id"], 1, *fields])
+            connections[producer].execute(example.UPSERT, [uuid.UUID(int=producer), record["id"], 1, *fields])
             stored_at[record["id"]] = time.perf_counter()
 
         yield write

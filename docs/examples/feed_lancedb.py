@@ -108,14 +108,17 @@ def apply(database, collection, records):
 
 
 def search(database, collection, vector):
-    tenant = "collection = '{}'".format(collection.replace("'", "''"))
+    tenant = f"collection = '{uuid.UUID(collection)}'"
     query = open_items(database).search(vector).distance_type("cosine").where(tenant).limit(3)
     return [item["id"] for item in query.to_list(timeout=TIMEOUT)]
 
 
 def subscribe(ingest, database):
-    def consume(collection, records):
-        if collection != DEAD_LETTERS:
+    dead_letters = ingest.collection(DEAD_LETTERS)
+
+    def consume(name, records):
+        collection = ingest.collection(name).id  # Unlike the name, the ID is always known.
+        if collection != dead_letters.id:
             for record in records:
                 check(record)
             apply(database, str(collection), records)
@@ -123,7 +126,7 @@ def subscribe(ingest, database):
     def dead_letter(collection, record, error):
         letter = {"id": f"{CURSOR}/{collection}/{record.seq_id}", "document": error[:1000]}
         try:
-            ingest.collection(DEAD_LETTERS).append([letter])
+            dead_letters.append([letter])
         except stratalog.errors.DiskLimitError:  # A retry could wait for space that only this consumer can free.
             print("the log is full, so this dead letter was not stored:", letter, flush=True)
 
@@ -149,9 +152,10 @@ def main():
             time.sleep(1)
         with gzip.open(args.sample) as lines:
             records = [json.loads(line) for line in lines]
-        seq_ids = ingest.collection("packages").append(records)
+        packages = ingest.collection("packages")
+        seq_ids = packages.append(records)
         consumer.wait_for("packages", seq_ids[-1], timeout=math.inf)
-        print(records[0]["id"], "is similar to", search(database, "packages", records[0]["embedding"]))
+        print(records[0]["id"], "is similar to", search(database, str(packages.id), records[0]["embedding"]))
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ SCHEMA = f"""
     select pg_advisory_xact_lock(hashtext('{TABLE}'));
     create extension if not exists vector;
     create table if not exists {TABLE} (
-        collection text, id text, seq_id bigint not null, embedding vector({DIMENSIONS}),
+        collection uuid, id text, seq_id bigint not null, embedding vector({DIMENSIONS}),
         document text, uri text, metadata jsonb not null, primary key (collection, id));
     create index if not exists {TABLE}_embedding on {TABLE} using hnsw (embedding vector_cosine_ops)"""
 SELECT = f"select {', '.join(Row._fields)} from {TABLE} where collection = %s and id = any(%s)"
@@ -80,10 +80,10 @@ def transaction(pool):
             timer.cancel()
 
 
-def check(collection, record):
+def check(record):
     """Reject a record that PostgreSQL can never accept, whichever batch it arrives in."""
-    if len(record.id.encode()) > 2000 or "\0" in collection + record.id:
-        raise PermanentError("the ID is too long for the primary key, or the key contains NUL")
+    if len(record.id.encode()) > 2000 or "\0" in record.id:
+        raise PermanentError("the ID is too long for the primary key, or contains NUL")
     if record.operation == "delete":  # Only its ID counts.
         return
     vector = record.embedding
@@ -117,16 +117,19 @@ def search(pool, collection, vector):
 
 
 def subscribe(ingest, pool):
-    def consume(collection, records):
-        if collection != DEAD_LETTERS:
+    dead_letters = ingest.collection(DEAD_LETTERS)
+
+    def consume(name, records):
+        collection = ingest.collection(name).id  # Unlike the name, the ID is always known.
+        if collection != dead_letters.id:
             for record in records:
-                check(str(collection), record)
+                check(record)
             apply(pool, str(collection), records)
 
     def dead_letter(collection, record, error):
         letter = {"id": f"{CURSOR}/{collection}/{record.seq_id}", "document": error[:1000]}
         try:
-            ingest.collection(DEAD_LETTERS).append([letter])
+            dead_letters.append([letter])
         except stratalog.errors.DiskLimitError:  # A retry could wait for space that only this consumer can free.
             print("the log is full, so this dead letter was not stored:", letter, flush=True)
 
@@ -152,9 +155,10 @@ def main():
             time.sleep(1)
         with gzip.open(args.sample) as lines:
             records = [json.loads(line) for line in lines]
-        seq_ids = ingest.collection("packages").append(records)
+        packages = ingest.collection("packages")
+        seq_ids = packages.append(records)
         consumer.wait_for("packages", seq_ids[-1], timeout=math.inf)
-        print(records[0]["id"], "is similar to", search(pool, "packages", records[0]["embedding"]))
+        print(records[0]["id"], "is similar to", search(pool, str(packages.id), records[0]["embedding"]))
 
 
 if __name__ == "__main__":

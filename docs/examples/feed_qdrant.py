@@ -94,7 +94,7 @@ def apply(client, collection, records):
         if upserts:
             client.upsert(ITEMS, [to_point(collection, row) for row in upserts], wait=True)
     except UnexpectedResponse as error:
-        if error.status_code in (400, 413):  # The request is invalid or too large.
+        if error.status_code == 413:  # The request is too large. A 400 can also mean that the server is full.
             raise PermanentError(str(error)) from error
         raise
 
@@ -107,9 +107,11 @@ def search(client, collection, vector):
 
 def subscribe(ingest, client):
     lock = nullcontext() if client.init_options["url"] else threading.Lock()  # The local mode is not thread-safe.
+    dead_letters = ingest.collection(DEAD_LETTERS)
 
-    def consume(collection, records):
-        if collection != DEAD_LETTERS:
+    def consume(name, records):
+        collection = ingest.collection(name).id  # Unlike the name, the ID is always known.
+        if collection != dead_letters.id:
             for record in records:
                 check(record)
             with lock:
@@ -118,7 +120,7 @@ def subscribe(ingest, client):
     def dead_letter(collection, record, error):
         letter = {"id": f"{CURSOR}/{collection}/{record.seq_id}", "document": error[:1000]}
         try:
-            ingest.collection(DEAD_LETTERS).append([letter])
+            dead_letters.append([letter])
         except stratalog.errors.DiskLimitError:  # A retry could wait for space that only this consumer can free.
             print("the log is full, so this dead letter was not stored:", letter, flush=True)
 
@@ -144,10 +146,11 @@ def main():
             time.sleep(1)
         with gzip.open(args.sample) as lines:
             records = [json.loads(line) for line in lines]
-        seq_ids = ingest.collection("packages").append(records)
+        packages = ingest.collection("packages")
+        seq_ids = packages.append(records)
         consumer.wait_for("packages", seq_ids[-1], timeout=math.inf)
         consumer.unsubscribe()  # The local mode cannot search beside a write.
-        print(records[0]["id"], "is similar to", search(client, "packages", records[0]["embedding"]))
+        print(records[0]["id"], "is similar to", search(client, str(packages.id), records[0]["embedding"]))
 
 
 if __name__ == "__main__":

@@ -92,6 +92,7 @@ struct Service {
 impl Service {
     fn start(ingest: Ingest, index: Arc<SearchIndex>) -> Result<Self> {
         let runtime = Handle::current();
+        // Purging keeps the log within its limit. In return, no index can be rebuilt from the log later.
         let options = SubscribeOptions::from(Start::cursor(CURSOR)).purge(true);
         // Callbacks run on the log's own threads, where they may block. Returning acknowledges the records.
         let indexer = ingest.subscribe_all(options, move |tenant, entries| {

@@ -192,6 +192,14 @@ class BaseStream:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
 
+    @property
+    def id(self) -> UUID:
+        """The stream's ID, which a name determines in the same way in every log.
+
+        Use it as the key of a stream's data elsewhere. A callback receives the name only while the log knows it.
+        """
+        return self._store.stream_id(self.name)
+
     def stats(self) -> StreamStats:
         """Return the stream's current extent. A stream that has never been written is empty."""
         _, newest, first, end = self._store.stats(self.name)

@@ -83,7 +83,11 @@ class Pipeline:
     def rows(self) -> Rows:
         items = READERS[self.kind](self.store)
         fields = ["embedding", "document", "uri", "metadata"]
-        rows = {(item["collection"], item["id"]): {field: item[field] for field in fields} for item in items}
+        with stratalog.Ingest.ephemeral() as ingest:
+            names = {str(ingest.collection(name).id): name for name in [*TENANTS, "packages"]}
+        rows = {
+            (names[str(item["collection"])], item["id"]): {field: item[field] for field in fields} for item in items
+        }
         assert len(rows) == len(items), "the store has duplicate rows"
         return rows
 

@@ -7,10 +7,11 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from stratalog import SparseVector
@@ -107,6 +108,20 @@ def test_unusual_records_are_stored_or_become_dead_letters(pipeline: Pipeline) -
     assert pipeline.rows() == pipeline.model
 
 
+@each_store
+@pytest.mark.parametrize("log", ["directory"])
+def test_rows_keep_their_key_when_the_log_learns_a_name(pipeline: Pipeline) -> None:
+    by_id = [{"id": "a"}, {"id": "b", "document": "old"}]
+    by_name = [{"id": "a", "operation": "delete"}, {"id": "b", "document": "new"}]
+    for records in (by_id, by_name):
+        with pipeline.open_log() as ingest:
+            acme = ingest.collection("acme")
+            (ingest.collection(acme.id) if records is by_id else acme).append(records)
+        pipeline.expect("acme", records)
+        pipeline.drain()
+    assert pipeline.rows() == pipeline.model
+
+
 @contextmanager
 def outage(pipeline: Pipeline, request: pytest.FixtureRequest) -> Iterator[None]:
     if pipeline.kind == "pgvector":
@@ -171,6 +186,26 @@ def test_table_of_another_dimension_adds_no_dead_letters(pipeline: Pipeline) -> 
     assert pipeline.dead_letters() == []
 
 
+@pytest.mark.parametrize(("kind", "log"), [("qdrant", "directory")])
+def test_full_qdrant_adds_no_dead_letters(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
+    from httpx import Headers
+    from qdrant_client.http.exceptions import UnexpectedResponse
+
+    def refuse(*arguments: object, **options: object) -> None:
+        """Answer as a server in strict mode does when a collection has reached its size limit."""
+        raise UnexpectedResponse(400, "Bad Request", b"the storage limit has been reached", Headers())
+
+    example = edited_example("qdrant", "", "")
+    client = example.open_store(pipeline.store)
+    monkeypatch.setattr(client, "upsert", refuse)
+    pipeline.produce(random.Random(1), 0)
+    with closing(client), pipeline.open_log() as ingest, example.subscribe(ingest, client) as consumer:
+        wait_until(lambda: any(progress.state == "retrying" for progress in consumer.status))
+    pipeline.drain()
+    assert pipeline.dead_letters() == []
+    assert pipeline.rows() == pipeline.model
+
+
 def test_call_to_a_frozen_postgresql_times_out(postgres: list[str]) -> None:
     import psycopg
 
@@ -181,4 +216,4 @@ def test_call_to_a_frozen_postgresql_times_out(postgres: list[str]) -> None:
             stack.callback(os.kill, connection.info.backend_pid, signal.SIGCONT)
             os.kill(connection.info.backend_pid, signal.SIGSTOP)
             connection.execute("select 1")
-        assert example.search(pool, "acme", embedding(1)) == []
+        assert example.search(pool, str(uuid4()), embedding(1)) == []
