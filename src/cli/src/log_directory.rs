@@ -20,6 +20,7 @@ use stratalog::{Log, Options, ReadMode, SeqId};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, quantity};
 use crate::output;
+use crate::parse;
 
 /// Time to wait for a witness. By default, a writer emits one after being idle for 50 ms.
 const WITNESS_WAIT: Duration = Duration::from_millis(300);
@@ -122,10 +123,18 @@ pub(crate) fn open_read_only(dir: &Path) -> Result<Log, CliError> {
     Ok(options().open_read_only(dir)?)
 }
 
+/// The limit on disk space, for the commands that write. Any of them may recover or compact the log.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct DiskLimit {
+    /// Fail rather than let the log's files exceed this size, such as 10GB; only for a directory
+    #[arg(long, value_name = "BYTES", value_parser = parse::size, allow_hyphen_values = true)]
+    pub(crate) max_disk_bytes: Option<u64>,
+}
+
 /// Opens an existing log for writing, recovering it if necessary.
-pub(crate) fn open_writable(dir: &Path) -> Result<Log, CliError> {
+pub(crate) fn open_writable(dir: &Path, limit: DiskLimit) -> Result<Log, CliError> {
     check_exists(dir)?;
-    Ok(options().open(dir)?)
+    Ok(options().max_disk_bytes(limit.max_disk_bytes).open(dir)?)
 }
 
 /// Fails if `dir` exists but is not a directory.
@@ -245,10 +254,11 @@ impl FreedSpace {
     /// Opens the log for writing, runs `operation` and closes the log, which may free more segments.
     pub(crate) fn measure<T>(
         dir: &Path,
+        limit: DiskLimit,
         operation: impl FnOnce(&Log) -> Result<T, CliError>,
     ) -> Result<(T, Self), CliError> {
         // Opening comes first, because measuring makes a sandbox cache files that another writer is still replacing.
-        let log = open_writable(dir)?;
+        let log = open_writable(dir, limit)?;
         let before = SegmentFiles::list(dir)?;
         let result = operation(&log);
         let close_result = log.close();

@@ -7,7 +7,7 @@ use stratalog::CompactOptions;
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
-use crate::log_directory::usage_change;
+use crate::log_directory::{DiskLimit, usage_change};
 use crate::output::Output;
 use crate::target::ReportArgs;
 
@@ -27,6 +27,8 @@ pub(crate) struct Args {
     /// Also remove the .aside files that recovery has quarantined, which may contain purged records
     #[arg(long)]
     remove_quarantined: bool,
+    #[command(flatten)]
+    limit: DiskLimit,
 }
 
 #[derive(Debug, Serialize)]
@@ -50,7 +52,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let options = CompactOptions::new()
         .min_garbage_ratio(args.min_garbage_ratio)
         .remove_quarantined(args.remove_quarantined);
-    let (report, _) = args.log.target().remove_records(|log| Ok(log.compact(&options)?))?;
+    let (report, _) = args.log.target().remove_records(args.limit, |log| Ok(log.compact(&options)?))?;
     let exit = if report.corrupt_segments.is_empty() { Exit::Success } else { Exit::Corrupt };
     let summary = Summary {
         freed_bytes: report.bytes_before.saturating_sub(report.bytes_after),

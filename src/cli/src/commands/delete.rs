@@ -9,7 +9,7 @@ use stratalog::internal::{CHROMA_OWNER, check_deletable};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{escape_control, list, quantity};
-use crate::log_directory::FreedSpace;
+use crate::log_directory::{DiskLimit, FreedSpace};
 use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
@@ -32,6 +32,8 @@ pub(crate) struct Args {
     /// Delete a collection of a Chroma cluster that is no longer in Chroma's system database
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    limit: DiskLimit,
 }
 
 #[derive(Debug, Serialize)]
@@ -71,7 +73,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         })
     };
     let summary = if args.yes {
-        let (summary, freed) = args.log.target().remove_records(|log| {
+        let (summary, freed) = args.log.target().remove_records(args.limit, |log| {
             let summary = summarize(log)?;
             if args.force {
                 log.collection(stream).remove_attribute(CHROMA_OWNER)?;

@@ -14,7 +14,7 @@ use stratalog::{Log, SeqId, StreamId, check};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
-use crate::log_directory::{self, FreedSpace};
+use crate::log_directory::{self, DiskLimit, FreedSpace};
 use crate::output::Output;
 use crate::stop_signal::StopSignal;
 
@@ -82,7 +82,7 @@ impl Demo {
         )?;
         out.flush()?;
         let last_acked = self.ingest_and_kill()?;
-        let log = log_directory::open_writable(&self.log)?;
+        let log = log_directory::open_writable(&self.log, DiskLimit::default())?;
         let Some(last_record) = log.record(last_acked)? else {
             return Err(CliError::failed(format!("the acknowledged SeqId {last_acked} was not recovered")));
         };
@@ -199,7 +199,7 @@ impl Demo {
         out.flush()?;
         self.consume_and_kill()?;
         let written = self.read_output()?.iter().filter(|byte| **byte == b'\n').count() as u64;
-        let log = log_directory::open_writable(&self.log)?;
+        let log = log_directory::open_writable(&self.log, DiskLimit::default())?;
         let offset = log.stream(COLLECTION).cursor(CURSOR).get().map_or(0, |cursor| cursor.log_offset.0);
         log.close()?;
         ensure(offset <= written, format!("the cursor is at {offset}, but the file ends at {written}"))?;
@@ -236,7 +236,7 @@ impl Demo {
     }
 
     fn reset_consumer(&self) -> Result<(), CliError> {
-        let log = log_directory::open_writable(&self.log)?;
+        let log = log_directory::open_writable(&self.log, DiskLimit::default())?;
         log.stream(COLLECTION).cursor(CURSOR).rollback(SeqId(0))?;
         log.close()?;
         fs::remove_file(&self.output_file).map_err(CliError::io("remove", &self.output_file))
@@ -250,8 +250,9 @@ impl Demo {
     }
 
     fn purge(&self, out: &mut Output) -> Result<(), CliError> {
-        let (point, freed) =
-            FreedSpace::measure(&self.log, |log| Ok(log.stream(COLLECTION).purge_consumed()?))?;
+        let (point, freed) = FreedSpace::measure(&self.log, DiskLimit::default(), |log| {
+            Ok(log.stream(COLLECTION).purge_consumed()?)
+        })?;
         let purged = point.map_or(0, |point| point.log_offset.0);
         ensure(purged == self.input.len() as u64, format!("only {purged} records were purged"))?;
         ensure(freed.bytes_after < freed.bytes_before, "the purge did not free any space".to_owned())?;

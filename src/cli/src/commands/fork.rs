@@ -7,6 +7,7 @@ use stratalog::{Error, LogOffset, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, list, quantity};
+use crate::log_directory::DiskLimit;
 use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
@@ -30,6 +31,8 @@ pub(crate) struct Args {
     /// First log offset to inherit
     #[arg(long, value_name = "N", default_value_t = 1)]
     offset: u64,
+    #[command(flatten)]
+    limit: DiskLimit,
 }
 
 #[derive(Debug, Serialize)]
@@ -45,7 +48,7 @@ struct Summary<'a> {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let name = &args.collection;
     let to = &args.to;
-    let log = args.log.target().open_writable()?;
+    let log = args.log.target().open_writable(args.limit)?;
     collection::check_exists(&log, name)?;
     let stream = to.id();
     let last = match log.collection(name).fork(stream, LogOffset(args.offset)) {

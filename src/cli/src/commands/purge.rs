@@ -11,7 +11,7 @@ use stratalog::{Cursor, Retention, SeqId, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity};
-use crate::log_directory::FreedSpace;
+use crate::log_directory::{DiskLimit, FreedSpace};
 use crate::output::{self, Output};
 use crate::target::ReportArgs;
 use crate::{collection, parse};
@@ -49,6 +49,8 @@ pub(crate) struct Args {
     /// Purge the oldest records until this much data remains, such as 10GB
     #[arg(long, value_name = "BYTES", value_parser = parse::size, allow_hyphen_values = true, group = "upto")]
     keep_bytes: Option<u64>,
+    #[command(flatten)]
+    limit: DiskLimit,
 }
 
 /// The result of purging across all collections.
@@ -80,12 +82,12 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             true => purge_all_consumed(log),
             false => apply_retention(log, &retention, None),
         };
-        let (purged_records, freed) = args.log.target().remove_records(purge)?;
+        let (purged_records, freed) = args.log.target().remove_records(args.limit, purge)?;
         out.result(args.log.json, &LogSummary { purged_records, freed })?;
         return Ok(Exit::Success);
     };
     let stream = name.id();
-    let ((before, point), freed) = args.log.target().remove_records(|log| {
+    let ((before, point), freed) = args.log.target().remove_records(args.limit, |log| {
         let before = collection::check_exists(log, name)?.log_offsets.start.previous().0;
         let cursors = log.admin().holding_cursors(stream)?;
         note_chromas(&cursors);

@@ -7,7 +7,7 @@ use stratalog::stats::RecoveryReport;
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, quantity};
-use crate::log_directory::{self, LogArgs};
+use crate::log_directory::{self, DiskLimit, LogArgs};
 use crate::output::Output;
 
 /// Recover a log after a crash and report the result.
@@ -21,10 +21,12 @@ pub(crate) struct Args {
     /// Use the system clock for new records again, after `stat` reports timestamps in the future
     #[arg(long)]
     reset_time: bool,
+    #[command(flatten)]
+    limit: DiskLimit,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let log = log_directory::open_writable(&args.log.dir)?;
+    let log = log_directory::open_writable(&args.log.dir, args.limit)?;
     if args.reset_time {
         log.admin().reset_time()?;
     }

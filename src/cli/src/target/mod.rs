@@ -9,7 +9,7 @@ use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::internal::Location;
 
 use crate::error::{CliError, Exit};
-use crate::log_directory::{self, FreedSpace};
+use crate::log_directory::{self, DiskLimit, FreedSpace};
 use connection::ConnectionArgs;
 
 /// The default time limit for an operation whose duration grows with the size of the log.
@@ -92,6 +92,10 @@ impl<'a> Target<'a> {
         self.directory()?.map(drop).ok_or_else(|| error().help("omit it, or give the log's directory"))
     }
 
+    fn check_limit(self, limit: DiskLimit) -> Result<(), CliError> {
+        limit.max_disk_bytes.map_or(Ok(()), |_| self.require_directory("--max-disk-bytes"))
+    }
+
     /// Opens an existing log without taking the write lock.
     pub(crate) fn open_read_only(self) -> Result<Ingest, CliError> {
         match self.url()? {
@@ -110,20 +114,23 @@ impl<'a> Target<'a> {
     }
 
     /// Opens an existing log for writing.
-    pub(crate) fn open_writable(self) -> Result<Ingest, CliError> {
+    pub(crate) fn open_writable(self, limit: DiskLimit) -> Result<Ingest, CliError> {
+        self.check_limit(limit)?;
         match self.url()? {
             Some(url) => self.connection.connect(url),
-            None => Ok(IngestOptions::new().wrap(log_directory::open_writable(self.location)?)?),
+            None => Ok(IngestOptions::new().wrap(log_directory::open_writable(self.location, limit)?)?),
         }
     }
 
     /// Runs an operation that removes records. For a directory, also measures the space that was freed.
     pub(crate) fn remove_records<T>(
         self,
+        limit: DiskLimit,
         operation: impl FnOnce(&Ingest) -> Result<T, CliError>,
     ) -> Result<(T, Option<FreedSpace>), CliError> {
+        self.check_limit(limit)?;
         let Some(url) = self.url()? else {
-            let (result, freed) = FreedSpace::measure(self.location, |log| {
+            let (result, freed) = FreedSpace::measure(self.location, limit, |log| {
                 operation(&IngestOptions::new().wrap(log.clone())?)
             })?;
             return Ok((result, Some(freed)));

@@ -392,6 +392,14 @@ fn load_stops_at_the_limit_on_disk_space_and_continues_under_a_higher_one() {
     let load =
         |limit| run(&format!("ingest {input} --dir {dir} --batch 1 --load-id a --max-disk-bytes {limit}"));
     load("16MiB").fails_with(1, "max_disk_bytes of 16777216");
+    // Without the limit, these commands would merge the segments into one, beside which its copy would not fit.
+    let segments = || testkit::segment_names(&testkit::in_memory(&testkit::files(&tmp.path("log")))).len();
+    for command in
+        ["compact", "recover", "purge --consumed", "cursors --collection default --advance a --to 0"]
+    {
+        run(&format!("{command} --dir {dir} --max-disk-bytes 16MiB")).success();
+        assert!(segments() > 20, "{command} has left {} segments", segments());
+    }
     load("32MiB").success();
     assert_eq!(run(&format!("cat --dir {dir} --fields id")).text().lines().count(), 32);
 }

@@ -356,6 +356,8 @@ fn inapplicable_options_are_rejected() {
         "cat http://log --skip-corrupt",
         "ingest --log http://log --durability sync",
         "ingest --log http://log --max-disk-bytes 1GB",
+        "compact http://log --max-disk-bytes 1GB",
+        "cursors http://log --retire a --max-disk-bytes 1GB",
     ] {
         run(command).fails_with(2, "applies only to");
     }

@@ -58,6 +58,10 @@ impl Quota {
         Arc::new(LimitedStorage(Arc::clone(self)))
     }
 
+    pub(crate) fn limit(&self) -> u64 {
+        self.limit
+    }
+
     /// Lets files grow beyond the limit, because a log that was written without it needs space in order to shrink.
     /// Appends are still refused, since the reported free space does not change.
     pub(crate) fn suspend(&self) {

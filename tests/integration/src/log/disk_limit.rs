@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{
-    Batch, Durability, Error, ErrorKind, Log, Maintenance, Options, Resource, Retention, Start,
-    SubscribeOptions,
+    Batch, CompactOptions, Durability, Error, ErrorKind, Log, Maintenance, Options, ProducerId, Resource,
+    Retention, Start, SubscribeOptions,
 };
 use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{TIMEOUT, assert_clean, open, read_stream, segment_names, sized, stream, wait_until};
@@ -274,4 +274,63 @@ fn appends_resume_after_a_purge_that_empties_none_of_many_segments() {
     for _ in 0..50 {
         wait_until("the append is accepted", || try_append(&log, 0, 30_000));
     }
+}
+
+/// Checks that a purge of everything makes room again, without a restart.
+fn assert_drains(log: &Log, meter: &Meter) {
+    log.stream(stream(0)).cursor("sink").advance(log.committed()).unwrap();
+    log.stream(stream(0)).purge_consumed().unwrap();
+    log.run_maintenance().unwrap();
+    assert!(fill(log, 1, RECORD_BYTES) > 50);
+    log.close().unwrap();
+    meter.assert_within(LIMIT);
+}
+
+#[test]
+fn producers_cannot_take_the_space_that_a_purge_needs() {
+    let options = limited().durability(Durability::Buffered(None));
+    let (log, meter) = open_metered(&options, &SimulatedStorage::new(1));
+    let first_error = |producer: fn(u128) -> ProducerId| {
+        (1..).find_map(|n| log.stream(stream(0)).append(Batch::one([7; 250]).producer(producer(n), 1)).err())
+    };
+    for error in [first_error(ProducerId::from_u128), first_error(|_| ProducerId::temporary(TIMEOUT))] {
+        assert!(matches!(error, Some(Error::Limit { resource: Resource::Producers, .. })), "{error:?}");
+    }
+    fill(&log, 1, RECORD_BYTES);
+    assert_drains(&log, &meter);
+}
+
+#[test]
+fn attributes_cannot_take_the_space_that_a_purge_needs() {
+    for records in [0, 150, 100_000] {
+        let (log, meter) = open_metered(&limited(), &SimulatedStorage::new(1));
+        (0..records).take_while(|_| try_append(&log, 0, RECORD_BYTES)).for_each(drop);
+        let set = |id| log.stream(stream(id)).set_attribute("key", [id as u8; 4_000]);
+        let error = (1..).find_map(|id| set(id).err());
+        assert!(matches!(error, Some(Error::DiskLimit { .. })), "{error:?}");
+        fill(&log, 1, RECORD_BYTES);
+        // Changes that take no more space still work.
+        log.stream(stream(1)).set_attribute("key", [0; 4_000]).unwrap();
+        log.stream(stream(2)).remove_attribute("key").unwrap();
+        assert_drains(&log, &meter);
+    }
+}
+
+#[test]
+fn segment_that_was_merged_without_the_limit_can_be_compacted() {
+    let disk = SimulatedStorage::new(1);
+    let options = limited().max_disk_bytes(2 * LIMIT);
+    let (log, _) = open_metered(&options, &disk);
+    let appended = fill(&log, 2, RECORD_BYTES);
+    log.close().unwrap();
+    let log = open(&limited().max_disk_bytes(None), &disk);
+    log.compact(&CompactOptions::new()).unwrap();
+    log.close().unwrap();
+    assert!(segment_names(&disk).len() < 4, "{:?}", segment_names(&disk));
+
+    let (log, _) = open_metered(&options, &disk);
+    log.stream(stream(0)).purge(log.committed()).unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
+    assert_eq!(read_stream(&log, stream(1)).len(), appended / 2);
+    assert!(fill(&log, 1, RECORD_BYTES) > appended / 3);
 }

@@ -25,11 +25,12 @@ use super::recover::RecoverySummary;
 use crate::collection::check_spelling;
 use crate::error::{CliError, Exit};
 use crate::formatting::quantity;
+use crate::log_directory::{self, DiskLimit};
 use crate::output::{self, Output};
 use crate::parquet::ColumnArgs;
 use crate::stop_signal::StopSignal;
 use crate::target::LogFlag;
-use crate::{log_directory, parse, progress};
+use crate::{parse, progress};
 use chunks::Chunks;
 use encoder::Encoder;
 use input::{Lines, STDIN};
@@ -92,9 +93,8 @@ pub(crate) struct Args {
     /// unless given (buffered:2s, buffered:never); only for a directory, where the default is sync
     #[arg(long, value_name = "sync|buffered[:TIME]", value_parser = durability)]
     durability: Option<Durability>,
-    /// Fail rather than let the log's files exceed this size, such as 10GB; only for a directory
-    #[arg(long, value_name = "BYTES", value_parser = parse::size, allow_hyphen_values = true)]
-    max_disk_bytes: Option<u64>,
+    #[command(flatten)]
+    limit: DiskLimit,
     /// Make the load repeatable under this ID, which is a name of your choice or one that an earlier run
     /// printed. Skips the records that the ID has stored, even if they have since been deleted, and fails if
     /// they differ from the input or if the log may have forgotten them
@@ -222,17 +222,14 @@ fn connect(args: &Args) -> Result<Ingest, CliError> {
     if args.durability.is_some() {
         args.log.target().require_directory("--durability")?;
     }
-    if args.max_disk_bytes.is_some() {
-        args.log.target().require_directory("--max-disk-bytes")?;
-    }
-    args.log.target().open_writable()
+    args.log.target().open_writable(args.limit)
 }
 
 fn open(args: &Args, dir: &Path) -> Result<Ingest, CliError> {
     log_directory::check_not_file(dir)?;
     let options = log_directory::options()
         .durability(args.durability.unwrap_or(Durability::Sync))
-        .max_disk_bytes(args.max_disk_bytes)
+        .max_disk_bytes(args.limit.max_disk_bytes)
         .max_record_bytes(encoder::MAX_RECORD_BYTES as u64)
         .max_batch_bytes(256 << 20)
         // Each load registers a new producer.

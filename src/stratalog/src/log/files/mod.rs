@@ -76,6 +76,7 @@ impl SegmentStore {
             return Ok(());
         }
         self.allocator.discard(&mut self.allocator.lock_spare(), self.storage());
+        self.reserve.suspend_quota_for_copy(bytes);
         if self.reserve.can_copy(bytes) {
             Ok(())
         } else {

@@ -17,7 +17,9 @@ use std::sync::Arc;
 
 use crate::error::{ALLOCATE_SEGMENT, Error, Result};
 use crate::format::MIN_SEGMENT_BYTES;
+use crate::format::control::PRODUCER_ENTRY_BYTES;
 use crate::log::files::allocator;
+use crate::options::BATCHES_PER_QUOTA;
 use crate::segment::Segment;
 use crate::segment::names::RESERVE;
 use crate::storage::quota::Quota;
@@ -49,8 +51,18 @@ const SEGMENTS_PER_VOLUME: u64 = 32;
 /// Space is considered low when fewer than this many segments would fit.
 const LOW_SPACE_SEGMENTS: u64 = 6;
 
-/// What a stream typically takes in a checkpoint once it has a name, a few cursors and a purge point.
-const CHECKPOINT_BYTES_PER_STREAM: u64 = 320;
+/// What a stream typically takes in a checkpoint once it has a few cursors and a purge point, apart from its name.
+const CHECKPOINT_BYTES_PER_STREAM: u64 = 256;
+
+/// Attributes and names are limited to the quota divided by this value, because no purge frees them.
+const QUOTA_PER_ATTRIBUTE_BYTE: u64 = 8;
+
+/// The approximate numbers of entries in the tables of a checkpoint.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct TableSizes {
+    pub(crate) streams: u64,
+    pub(crate) producers: u64,
+}
 
 /// Manages the reserve file and enforces the headroom.
 #[derive(Debug)]
@@ -63,8 +75,10 @@ pub(crate) struct SpaceReserve {
     segment_bytes: u64,
     /// No other lock of the log is acquired while this one is held.
     file: Mutex<ReserveFile>,
-    /// The approximate number of streams.
-    streams: AtomicU64,
+    /// The size that the streams and producers are expected to take in a checkpoint.
+    table_bytes: AtomicU64,
+    /// The size of the attributes and names in a checkpoint.
+    attribute_bytes: AtomicU64,
     /// Set when the volume fills up, to make maintenance reclaim space.
     reclaim_requested: AtomicBool,
     /// Set when a control-only segment is started, since its predecessor can then be freed.
@@ -97,7 +111,8 @@ impl SpaceReserve {
             volume_bytes: None,
             segment_bytes,
             file: Mutex::default(),
-            streams: AtomicU64::new(0),
+            table_bytes: AtomicU64::new(0),
+            attribute_bytes: AtomicU64::new(0),
             reclaim_requested: AtomicBool::new(false),
             control_segment_started: AtomicBool::new(false),
             has_garbage: AtomicBool::new(false),
@@ -143,6 +158,14 @@ impl SpaceReserve {
         }
     }
 
+    /// Suspends a quota that has no room for a copy of `bytes`, if that is more than any segment that was written under it.
+    pub(crate) fn suspend_quota_for_copy(&self, bytes: u64) {
+        let is_oversized = |quota: &&Quota| bytes > quota.limit() / BATCHES_PER_QUOTA + MIN_SEGMENT_BYTES;
+        if let Some(quota) = self.binding_quota().filter(is_oversized).filter(|_| !self.can_copy(bytes)) {
+            quota.suspend();
+        }
+    }
+
     pub(crate) fn has_quota(&self) -> bool {
         self.quota.is_some()
     }
@@ -166,8 +189,31 @@ impl SpaceReserve {
         self.update_target(|file| file.checkpoint_bytes = bytes);
     }
 
-    pub(crate) fn set_streams(&self, streams: u64) {
-        self.streams.store(streams, Ordering::Relaxed);
+    pub(crate) fn set_tables(&self, TableSizes { streams, producers }: TableSizes) {
+        let bytes = streams * CHECKPOINT_BYTES_PER_STREAM + producers * PRODUCER_ENTRY_BYTES as u64;
+        self.table_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_attribute_bytes(&self, bytes: u64) {
+        self.attribute_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Checks that a log with `bytes` of attributes and names could still be drained within its quota.
+    ///
+    /// Unlike records, attributes may use some of the reserved space, because consumers set them in order to purge.
+    pub(crate) fn check_attribute_bytes(&self, bytes: u64) -> Result<()> {
+        let Some(quota) = self.binding_quota() else { return Ok(()) };
+        let expected = self.table_bytes.load(Ordering::Relaxed) + bytes;
+        let file = self.file.lock();
+        // Both checkpoints are replaced, each through a third file. The attributes also take space in a segment.
+        let checkpoints = expected + 3 * expected.saturating_sub(file.checkpoint_bytes);
+        let has_space =
+            checkpoints + self.segment_bytes + CONTROL_BYTES <= self.available().saturating_add(file.bytes);
+        // A log that is above its limit takes the space that it needs in order to shrink.
+        if bytes <= quota.limit() / QUOTA_PER_ATTRIBUTE_BYTE && (has_space || quota.is_suspended()) {
+            return Ok(());
+        }
+        Err(Error::DiskLimit { limit: quota.limit() })
     }
 
     /// Returns the part of the quota that checkpoints have yet to take. Draining a log enlarges them, because each
@@ -176,7 +222,8 @@ impl SpaceReserve {
         if !self.has_quota() {
             return 0;
         }
-        let expected = self.streams.load(Ordering::Relaxed) * CHECKPOINT_BYTES_PER_STREAM;
+        let expected =
+            self.table_bytes.load(Ordering::Relaxed) + self.attribute_bytes.load(Ordering::Relaxed);
         // There are two checkpoints, and the reserve file has room for three more.
         5 * expected.saturating_sub(self.file.lock().checkpoint_bytes)
     }

@@ -173,8 +173,9 @@ impl Checkpointer {
                 self.metadata.set_hints(checkpoint.streams.clone(), next_seq);
                 state.sequencer.streams.install(checkpoint.streams.clone());
                 state.sequencer.producers.install(checkpoint.producers.clone());
-                self.store.reserve.set_streams(state.sequencer.streams.estimated_count());
+                self.store.reserve.set_tables(state.sequencer.table_sizes());
                 drop(state);
+                self.store.reserve.set_attribute_bytes(self.metadata.read().attributes().encoded_bytes());
                 self.metadata.write().purged.install(&checkpoint);
                 telemetry::checkpoint_seconds(timer.seconds());
                 event!(

@@ -64,6 +64,17 @@ impl Attributes {
         self.values.get(&(stream, key.to_owned())).map(AsRef::as_ref)
     }
 
+    /// Returns the size of all attributes and names in a checkpoint.
+    pub(crate) fn encoded_bytes(&self) -> u64 {
+        self.encoded_bytes as u64
+    }
+
+    /// Returns by how many bytes this value would enlarge a checkpoint.
+    pub(crate) fn growth(&self, stream: StreamId, key: &str, value: Option<&[u8]>) -> usize {
+        let size = |value: Option<&[u8]>| value.map_or(0, |value| attribute_bytes(key, value));
+        size(value).saturating_sub(size(self.get(stream, key)))
+    }
+
     /// Returns whether the stream has an attribute or a name.
     pub(crate) fn contains_stream(&self, stream: StreamId) -> bool {
         self.entries(stream).next().is_some()
@@ -98,7 +109,6 @@ impl Attributes {
     /// Returns the control record that gives an attribute this value, unless it already has it. Fails if that
     /// would exceed the limit of the stream or of the log.
     pub(crate) fn plan(&self, stream: StreamId, key: &str, value: Option<&[u8]>) -> Result<Option<Control>> {
-        let size = |value: Option<&[u8]>| value.map_or(0, |value| attribute_bytes(key, value));
         let previous = self.get(stream, key);
         if previous == value {
             return Ok(None);
@@ -106,9 +116,8 @@ impl Attributes {
         if previous.is_none() && key != NAME_KEY {
             Resource::StreamAttributes.check(self.of(stream).count() + 1, MAX_STREAM_ATTRIBUTES)?;
         }
-        if size(value) > size(previous) {
-            Resource::AttributeBytes
-                .check(self.encoded_bytes + size(value) - size(previous), MAX_TOTAL_BYTES)?;
+        if let growth @ 1.. = self.growth(stream, key, value) {
+            Resource::AttributeBytes.check(self.encoded_bytes + growth, MAX_TOTAL_BYTES)?;
         }
         Ok(Some(Control::Attribute { stream, key: key.to_owned(), value: value.map(Box::from) }))
     }

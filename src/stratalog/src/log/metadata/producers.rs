@@ -9,9 +9,7 @@ use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::ProducerTable;
 use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
 use crate::ids::ProducerId;
-
-/// Additional capacity for temporary producers, so that other producers cannot lock them out.
-const TEMPORARY_RESERVE: u64 = 1 << 20;
+use crate::options::ProducerLimits;
 
 /// The last batch of each changed producer, or `None` if its only batch was rolled back.
 pub(crate) type LastBatches = HashMap<ProducerId, Option<ProducerEntry>, foldhash::fast::RandomState>;
@@ -44,10 +42,10 @@ impl Producers {
     }
 
     /// Fails unless `id` is its producer's next batch, and the table has space for the producer.
-    pub(crate) fn check_next(&self, id: ProducerSequence, limit: u64) -> Result<()> {
+    pub(crate) fn check_next(&self, id: ProducerSequence, limits: ProducerLimits) -> Result<()> {
         let ProducerSequence { producer, sequence: found, .. } = id;
         let last = self.last_batch(&producer).map_or(0, |last| last.id.sequence);
-        let limit = limit + producer.time_to_live().map_or(0, |_| TEMPORARY_RESERVE);
+        let limit = limits.any + producer.time_to_live().map_or(0, |_| limits.temporary);
         if last.checked_add(1) != Some(found) {
             return Err(Error::SequenceGap { producer, last, found });
         } else if last == 0 && self.count() >= limit {
