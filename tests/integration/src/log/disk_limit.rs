@@ -334,3 +334,16 @@ fn segment_that_was_merged_without_the_limit_can_be_compacted() {
     assert_eq!(read_stream(&log, stream(1)).len(), appended / 2);
     assert!(fill(&log, 1, RECORD_BYTES) > appended / 3);
 }
+
+/// Each commit can wait for a large append, so retention would never catch up if it took one for each segment.
+#[test]
+fn scattered_segments_are_freed_in_a_few_commits() {
+    let options = limited().max_disk_bytes(None).segment_bytes(64 << 10);
+    let log = open(&options, &MemoryStorage::new());
+    assert!((0..100).all(|n| try_append(&log, n % 2, RECORD_BYTES)));
+    let before = log.stats();
+    log.stream(stream(0)).purge(log.committed()).unwrap();
+    let after = log.stats();
+    assert!(before.segments - after.segments >= 49, "{before:?} {after:?}");
+    assert!(after.commits.groups - before.commits.groups < 10, "{before:?} {after:?}");
+}

@@ -34,6 +34,10 @@ use crate::sync::{Instant, OrderedMutex};
 /// Deferred purges within this time share one search for dead segments.
 const DEFERRAL: Duration = Duration::from_millis(20);
 
+/// The number of runs of dead segments that share a commit. Writers can fill a segment during each commit, so freeing one run
+/// at a time would not keep up with them. The records of this many fit into the smallest segment.
+const RUNS_PER_COMMIT: usize = 256;
+
 /// On a nearly full volume, one byte of garbage is tolerated for this many free ones.
 const FREE_BYTES_PER_TOLERATED: u64 = 64;
 
@@ -177,10 +181,12 @@ impl Reclaimer {
         let is_complete = dead.last().is_none_or(|last| last.base() < scan_base);
         dead.retain(|segment| segment.base() < scan_base);
         let count = dead.len() as u64;
-        for run in dead.chunk_by(|a, b| a.end_seq() == b.base()) {
-            if let (Some(first), Some(last)) = (run.first(), run.last()) {
-                self.appender.commit_control(Control::Freed { first: first.base(), end: last.end_seq() })?;
-            }
+        let freed = |run: &[Arc<Segment>]| {
+            Some(Control::Freed { first: run.first()?.base(), end: run.last()?.end_seq() })
+        };
+        let runs: Vec<_> = dead.chunk_by(|a, b| a.end_seq() == b.base()).filter_map(freed).collect();
+        for runs in runs.chunks(RUNS_PER_COMMIT) {
+            self.appender.commit_controls(runs, false)?;
         }
         if let Some(last) = dead.last() {
             if self.appender.syncs_each_group() {
