@@ -94,7 +94,8 @@ def apply(client, collection, records):
         if upserts:
             client.upsert(ITEMS, [to_point(collection, row) for row in upserts], wait=True)
     except UnexpectedResponse as error:
-        if error.status_code == 413:  # The request is too large. A 400 can also mean that the server is full.
+        # Qdrant answers 400 if a request is too large, but also if it is full, which is only an outage.
+        if error.status_code == 413 or b"larger than allowed" in error.content:
             raise PermanentError(str(error)) from error
         raise
 

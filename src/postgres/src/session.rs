@@ -46,10 +46,12 @@ const SETTINGS: [&str; 9] = [
     "idle_in_transaction_session_timeout = '60s'",
 ];
 
-/// The server cancels autovacuum once another process has waited `deadlock_timeout` for its lock.
-const OUTWAIT_AUTOVACUUM: &str = "
+/// The server cancels autovacuum once another process has waited `deadlock_timeout` for its lock. The vacuum that replaces
+/// it must not be slower, so it is throttled only if the address says so.
+const VACUUM_SETTINGS: &str = "
     select set_config('lock_timeout', least(setting::bigint + 3000, max_val::bigint)::text, false)
-    from pg_settings where name = 'deadlock_timeout'";
+    from pg_settings where name = 'deadlock_timeout';
+    select set_config(name, '0', false) from pg_settings where name = 'vacuum_cost_delay' and source <> 'client'";
 
 /// The first eight hex digits of a WAL file's name are its timeline. The column is null on a standby.
 const SERVER_STATE: &str = "select pg_backend_pid() as pid, clock_timestamp() as clock,
@@ -389,13 +391,13 @@ impl Session {
 
     /// Runs a `VACUUM` command. If this fails or is cancelled, the session must be closed.
     ///
-    /// The command cannot run in a transaction, so behind a pooler it has the role's own timeouts.
+    /// The command cannot run in a transaction, so behind a pooler it has the role's own settings.
     pub(crate) async fn vacuum(&mut self, command: &str) -> Result<(), Failure> {
         if self.own_process.is_none() {
             return self.run(command).await;
         }
         self.busy_process.set(self.own_process);
-        self.run(OUTWAIT_AUTOVACUUM).await?;
+        self.run(VACUUM_SETTINGS).await?;
         self.run(command).await?;
         self.run(&self.config.settings("session")).await?;
         self.busy_process.set(None);

@@ -92,7 +92,8 @@ impl<'a> Target<'a> {
         self.directory()?.map(drop).ok_or_else(|| error().help("omit it, or give the log's directory"))
     }
 
-    fn check_limit(self, limit: DiskLimit) -> Result<(), CliError> {
+    /// Fails if a limit on disk space is given for a service, which has its own.
+    pub(crate) fn check_limit(self, limit: DiskLimit) -> Result<(), CliError> {
         limit.max_disk_bytes.map_or(Ok(()), |_| self.require_directory("--max-disk-bytes"))
     }
 

@@ -278,6 +278,19 @@ fn missing_privilege_is_reported_once() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn settings_of_the_role_do_not_hinder_a_vacuum() {
+    let table = Table::create(&direct_address());
+    table.sql(
+        "create user NAME superuser; alter role NAME set statement_timeout = 200;
+        alter role NAME set vacuum_cost_delay = 100; alter role NAME set vacuum_cost_limit = 1",
+    );
+    let log = table.connect(&format!("{}?user={}", direct_address(), table.schema));
+    churn(&log, STEP_MIB);
+    table.wait_for_vacuums(1);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn small_pool_is_left_to_requests() {
     let table = Table::create(&direct_address());
     let log = options(&table.schema).connections(3).connect(&direct_address()).unwrap();

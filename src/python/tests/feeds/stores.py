@@ -17,7 +17,7 @@ import pytest
 from stratalog import SparseVector
 
 from ..conftest import TIMEOUT, service, wait_until
-from .pipeline import EXAMPLES, READERS, ROOT, Pipeline, embedding
+from .pipeline import EXAMPLES, READERS, ROOT, TENANTS, Pipeline, embedding
 
 KILLS = int(os.environ.get("KILLS", 30))
 
@@ -202,6 +202,28 @@ def test_full_qdrant_adds_no_dead_letters(pipeline: Pipeline, monkeypatch: pytes
     with closing(client), pipeline.open_log() as ingest, example.subscribe(ingest, client) as consumer:
         wait_until(lambda: any(progress.state == "retrying" for progress in consumer.status))
     pipeline.drain()
+    assert pipeline.dead_letters() == []
+    assert pipeline.rows() == pipeline.model
+
+
+@pytest.mark.parametrize(("kind", "log"), [("qdrant", "directory")])
+def test_batch_that_is_too_large_for_qdrant_is_split(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
+    from httpx import Headers
+    from qdrant_client.http.exceptions import UnexpectedResponse
+
+    example = edited_example("qdrant", "", "")
+    client = example.open_store(pipeline.store)
+    upsert = client.upsert
+
+    def upsert_few(name: str, points: list[Any], **options: object) -> None:
+        if len(points) > 4:
+            raise UnexpectedResponse(400, "Bad Request", b"JSON payload is larger than allowed", Headers())
+        upsert(name, points, **options)
+
+    monkeypatch.setattr(client, "upsert", upsert_few)
+    pipeline.produce(random.Random(1), 0)
+    with closing(client), pipeline.open_log() as ingest, example.subscribe(ingest, client):
+        wait_until(lambda: not any(ingest.collection(name).cursor("qdrant").backlog() for name in TENANTS))
     assert pipeline.dead_letters() == []
     assert pipeline.rows() == pipeline.model
 

@@ -306,12 +306,14 @@ fn attributes_cannot_take_the_space_that_a_purge_needs() {
         let (log, meter) = open_metered(&limited(), &SimulatedStorage::new(1));
         (0..records).take_while(|_| try_append(&log, 0, RECORD_BYTES)).for_each(drop);
         let set = |id| log.stream(stream(id)).set_attribute("key", [id as u8; 4_000]);
-        let error = (1..).find_map(|id| set(id).err());
-        assert!(matches!(error, Some(Error::DiskLimit { .. })), "{error:?}");
+        let (end, error) = (1..).find_map(|id| Some((id, set(id).err()?))).unwrap();
+        assert!(matches!(error, Error::DiskLimit { .. }), "{error}");
         fill(&log, 1, RECORD_BYTES);
+        log.stream(stream(0)).purge(log.committed()).unwrap();
         // Changes that take no more space still work.
         log.stream(stream(1)).set_attribute("key", [0; 4_000]).unwrap();
-        log.stream(stream(2)).remove_attribute("key").unwrap();
+        (1..end).for_each(|id| log.stream(stream(id)).remove_attribute("key").unwrap());
+        log.compact(&CompactOptions::new()).unwrap();
         assert_drains(&log, &meter);
     }
 }

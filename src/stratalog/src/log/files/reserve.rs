@@ -54,9 +54,6 @@ const LOW_SPACE_SEGMENTS: u64 = 6;
 /// What a stream typically takes in a checkpoint once it has a few cursors and a purge point, apart from its name.
 const CHECKPOINT_BYTES_PER_STREAM: u64 = 256;
 
-/// Attributes and names are limited to the quota divided by this value, because no purge frees them.
-const QUOTA_PER_ATTRIBUTE_BYTE: u64 = 8;
-
 /// The approximate numbers of entries in the tables of a checkpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TableSizes {
@@ -210,7 +207,7 @@ impl SpaceReserve {
         let has_space =
             checkpoints + self.segment_bytes + CONTROL_BYTES <= self.available().saturating_add(file.bytes);
         // A log that is above its limit takes the space that it needs in order to shrink.
-        if bytes <= quota.limit() / QUOTA_PER_ATTRIBUTE_BYTE && (has_space || quota.is_suspended()) {
+        if has_space || quota.is_suspended() {
             return Ok(());
         }
         Err(Error::DiskLimit { limit: quota.limit() })
@@ -224,8 +221,11 @@ impl SpaceReserve {
         }
         let expected =
             self.table_bytes.load(Ordering::Relaxed) + self.attribute_bytes.load(Ordering::Relaxed);
+        let file = self.file.lock();
         // There are two checkpoints, and the reserve file has room for three more.
-        5 * expected.saturating_sub(self.file.lock().checkpoint_bytes)
+        let growth = 5 * expected.saturating_sub(file.checkpoint_bytes);
+        // That file has a maximum size, so a very large checkpoint needs additional room for its replacement.
+        growth + file.checkpoint_bytes.saturating_sub(file.bytes / 2)
     }
 
     /// Resizes the file for a log that consists of `segments`.
