@@ -391,6 +391,8 @@ fn load_stops_at_the_limit_on_disk_space_and_continues_under_a_higher_one() {
     let dir = tmp.arg("log");
     let load =
         |limit| run(&format!("ingest {input} --dir {dir} --batch 1 --load-id a --max-disk-bytes {limit}"));
+    run(&format!("ingest {input} --dir {dir} --batch 8 --max-disk-bytes 16MiB"))
+        .fails_with(3, "smaller --batch");
     load("16MiB").fails_with(1, "max_disk_bytes of 16777216");
     // Without the limit, these commands would merge the segments into one, beside which its copy would not fit.
     let segments = || testkit::segment_names(&testkit::in_memory(&testkit::files(&tmp.path("log")))).len();
