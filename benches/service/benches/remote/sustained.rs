@@ -113,7 +113,7 @@ fn batch() -> Vec<OperationRecord> {
 fn retain(log: &Ingest, total_mib: u32) -> Result<()> {
     eprintln!("storing {total_mib} MiB");
     let archive = |producer| log.collection(format!("archive-{producer}"));
-    let append = |producer, _| Ok(archive(producer).append(&batch()).map(drop)?);
+    let append = |producer, _| Ok(archive(producer).append(batch()).map(drop)?);
     produce(PRODUCERS, append, |number| mib(number * BATCH_RECORDS) < f64::from(total_mib))?;
     for collection in (0..PRODUCERS).map(archive) {
         let last = collection.append(&[record()])?.first_seq_id;
