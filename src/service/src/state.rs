@@ -168,7 +168,7 @@ impl Readiness {
         match self {
             Readiness::Starting => "the backend has not accepted a write yet",
             Readiness::Ready => "ready",
-            Readiness::VolumeFull => "the disk is full",
+            Readiness::VolumeFull => "the disk is full, or the log has reached max_disk_bytes",
             Readiness::BackendUnavailable => "the backend is not accepting writes",
             Readiness::TakenOver => {
                 "the log's directory has two writers; restart this service only after the other has stopped"
