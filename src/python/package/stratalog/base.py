@@ -249,7 +249,10 @@ class BaseStream:
         return _native.apply_retention(self._store, self.name, dict(limits))
 
     def delete(self) -> None:
-        """Remove the stream's records, cursors, attributes and name. Its positions are not reused."""
+        """Remove the stream's records, cursors, attributes and name. Its positions are not reused.
+
+        This does not undo what consumers have done with the records. For example, an index keeps its rows.
+        """
         self._store.delete(self.name)
 
     def fork(self, target: StreamName) -> None:
