@@ -23,7 +23,7 @@ pub(crate) enum Command {
     Create(CreateArgs),
     /// Copy a stopped log into a new one, preserving offsets, cursors, attributes and names
     ///
-    /// The records get new SeqIds, so every consumer except Chroma must have caught up. The source stays readable, but
+    /// The records get new SeqIds, so every cursor except Chroma's must have caught up. The source stays readable, but
     /// accepts no more writes. To start again or to go back, make sure that nothing has used the target, and remove its
     /// directory or drop its schema. Then delete the file MIGRATED in the source's directory, or set is_migrated to
     /// false in its table `metadata`.
