@@ -265,6 +265,30 @@ fn log_that_new_streams_have_filled_can_be_drained() {
     assert!(fill(&log, 1, RECORD_BYTES) > 50);
 }
 
+/// The limit allows for a few cursors in each stream, and cannot foresee more.
+#[test]
+fn log_that_cursors_have_filled_can_be_drained_under_a_higher_limit() {
+    let disk = SimulatedStorage::new(1);
+    let options = limited().durability(Durability::Buffered(None));
+    let drain = |log: &Log, streams: u128| {
+        let name = |n| format!("{n:0200}");
+        let advance = |id, n| log.stream(stream(id)).cursor(&name(n)).advance(log.committed()).map(drop);
+        (0..8).try_for_each(|n| (0..streams).try_for_each(|id| advance(id, n)))?;
+        log.apply_retention(&Retention::new().max_log_bytes(1))?;
+        log.run_maintenance().map(drop)
+    };
+    let (log, meter) = open_metered(&options, &disk);
+    fill(&log, 1_000, 10_000);
+    assert!(matches!(drain(&log, 1_000), Err(Error::DiskLimit { .. })));
+    drop(log);
+    meter.assert_within(LIMIT);
+
+    let (log, meter) = open_metered(&options.max_disk_bytes(2 * LIMIT), &disk);
+    drain(&log, 1_000).unwrap();
+    assert!(fill(&log, 1, RECORD_BYTES) > 50);
+    meter.assert_within(2 * LIMIT);
+}
+
 #[test]
 fn appends_resume_after_a_purge_that_empties_none_of_many_segments() {
     let log =
