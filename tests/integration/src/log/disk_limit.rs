@@ -272,7 +272,7 @@ fn log_that_cursors_have_filled_can_be_drained_under_a_higher_limit() {
     let options = limited().durability(Durability::Buffered(None));
     let drain = |log: &Log, streams: u128| {
         let name = |n| format!("{n:0200}");
-        let advance = |id, n| log.stream(stream(id)).cursor(&name(n)).advance(log.committed()).map(drop);
+        let advance = |id, n| log.stream(stream(id)).cursor(name(n)).advance(log.committed()).map(drop);
         (0..8).try_for_each(|n| (0..streams).try_for_each(|id| advance(id, n)))?;
         log.apply_retention(&Retention::new().max_log_bytes(1))?;
         log.run_maintenance().map(drop)
