@@ -268,25 +268,39 @@ fn log_that_new_streams_have_filled_can_be_drained() {
 /// The limit allows for a few cursors in each stream, and cannot foresee more.
 #[test]
 fn log_that_cursors_have_filled_can_be_drained_under_a_higher_limit() {
-    let disk = SimulatedStorage::new(1);
+    const STREAMS: u128 = 1_000;
     let options = limited().durability(Durability::Buffered(None));
-    let drain = |log: &Log, streams: u128| {
-        let name = |n| format!("{n:0200}");
-        let advance = |id, n| log.stream(stream(id)).cursor(name(n)).advance(log.committed()).map(drop);
-        (0..8).try_for_each(|n| (0..streams).try_for_each(|id| advance(id, n)))?;
-        log.apply_retention(&Retention::new().max_log_bytes(1))?;
-        log.run_maintenance().map(drop)
+    let advance_cursors = |log: &Log, cursors: u32| {
+        let advance =
+            |id, n| log.stream(stream(id)).cursor(format!("{n:0200}")).advance(log.committed()).map(drop);
+        (0..cursors).try_for_each(|n| (0..STREAMS).try_for_each(|id| advance(id, n)))
     };
-    let (log, meter) = open_metered(&options, &disk);
-    fill(&log, 1_000, 10_000);
-    assert!(matches!(drain(&log, 1_000), Err(Error::DiskLimit { .. })));
-    drop(log);
-    meter.assert_within(LIMIT);
+    let purge = |log: &Log| log.apply_retention(&Retention::new().max_log_bytes(1));
+    let records = |log: &Log| (0..STREAMS).map(|id| read_stream(log, stream(id)).len()).sum::<usize>();
 
-    let (log, meter) = open_metered(&options.max_disk_bytes(2 * LIMIT), &disk);
-    drain(&log, 1_000).unwrap();
-    assert!(fill(&log, 1, RECORD_BYTES) > 50);
-    meter.assert_within(2 * LIMIT);
+    // Eight cursors leave room for the purge, but not for freeing its segments. Sixteen cannot all be saved.
+    for (cursors, can_be_saved) in [(8, true), (16, false)] {
+        let disk = SimulatedStorage::new(1);
+        let (log, meter) = open_metered(&options, &disk);
+        let appended = fill(&log, STREAMS, 10_000);
+        match advance_cursors(&log, cursors) {
+            Ok(()) => assert!(can_be_saved),
+            Err(error) => assert!(!can_be_saved && matches!(error, Error::DiskLimit { .. }), "{error}"),
+        }
+        assert!(matches!(purge(&log), Err(Error::DiskLimit { .. })));
+        drop(log);
+        meter.assert_within(LIMIT);
+
+        let (log, meter) = open_metered(&options.clone().max_disk_bytes(2 * LIMIT), &disk);
+        // Retention keeps the newest batch.
+        assert_eq!(records(&log), if can_be_saved { 1 } else { appended });
+        advance_cursors(&log, cursors).unwrap();
+        purge(&log).unwrap();
+        log.run_maintenance().unwrap();
+        assert_eq!(records(&log), 1);
+        assert!(fill(&log, 1, RECORD_BYTES) > 50);
+        meter.assert_within(2 * LIMIT);
+    }
 }
 
 #[test]
