@@ -2,7 +2,7 @@
 
 use super::backend::Peek;
 use super::{Collection, LogRecords};
-use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
+use crate::log::metadata::claims::{ClaimedCursor, HoldSlot};
 use crate::{Cursor, Result, SeqId};
 
 /// A handle to a named cursor, created by [`Collection::cursor`]. See [`Collection`] for an example.
@@ -13,13 +13,13 @@ use crate::{Cursor, Result, SeqId};
 pub struct CollectionCursor {
     collection: Collection,
     name: String,
-    lease: LeaseSlot,
+    hold: HoldSlot,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "common errors are documented on `Ingest`")]
 impl CollectionCursor {
     pub(super) fn new(collection: Collection, name: String) -> Self {
-        CollectionCursor { collection, name, lease: LeaseSlot::default() }
+        CollectionCursor { collection, name, hold: HoldSlot::default() }
     }
 
     /// Returns the cursor's position, or `None` if it does not exist.
@@ -38,8 +38,8 @@ impl CollectionCursor {
     /// From then on, [`advance`](Self::advance) detects any rollback. [`read`](Self::read), subscriptions and
     /// pull consumers open their cursor themselves.
     pub fn open(&self) -> Result<Cursor> {
-        let (cursor, lease) = self.claim()?.open().map_err(|error| error.named(&self.collection.name))?;
-        *self.lease.lock() = Some(lease);
+        let (cursor, hold) = self.claim()?.open().map_err(|error| error.named(&self.collection.name))?;
+        *self.hold.lock() = Some(hold);
         Ok(cursor)
     }
 
@@ -102,7 +102,7 @@ impl CollectionCursor {
     /// [`subscribe_all`](super::Ingest::subscribe_all), which would lose its position in the collection. Remove such
     /// a cursor with [`retire_cursor`](super::Ingest::retire_cursor).
     pub fn remove(&self) -> Result<bool> {
-        self.claim()?.remove(&self.lease)
+        self.claim()?.remove(&self.hold)
     }
 
     /// Counts the records after the cursor, or all unpurged records if it does not exist.

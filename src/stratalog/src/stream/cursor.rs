@@ -4,7 +4,7 @@ use super::Stream;
 use crate::error::{Error, Result};
 use crate::hub::Feed as _;
 use crate::ids::SeqId;
-use crate::log::metadata::claims::{ClaimedCursor, LeaseSlot};
+use crate::log::metadata::claims::{ClaimedCursor, HoldSlot};
 use crate::log::read::backlog;
 use crate::log::{Cursor, Reader};
 
@@ -39,12 +39,12 @@ use crate::log::{Cursor, Reader};
 pub struct StreamCursor {
     stream: Stream,
     name: String,
-    lease: LeaseSlot,
+    hold: HoldSlot,
 }
 
 impl StreamCursor {
     pub(super) fn new(stream: Stream, name: String) -> Self {
-        StreamCursor { stream, name, lease: LeaseSlot::default() }
+        StreamCursor { stream, name, hold: HoldSlot::default() }
     }
 
     /// Returns the cursor's position, or `None` if it does not exist.
@@ -63,8 +63,8 @@ impl StreamCursor {
     ///
     /// Fails if the name is invalid, and returns any error of [`Stream::append`].
     pub fn open(&self) -> Result<Cursor> {
-        let (cursor, lease) = self.claim()?.open().map_err(|error| error.named(&self.stream.name))?;
-        *self.lease.lock() = Some(lease);
+        let (cursor, hold) = self.claim()?.open().map_err(|error| error.named(&self.stream.name))?;
+        *self.hold.lock() = Some(hold);
         Ok(cursor)
     }
 
@@ -167,7 +167,7 @@ impl StreamCursor {
     ///   position in the stream. Remove such a cursor with `Ingest::retire_cursor`.
     /// * Any error of [`Stream::append`].
     pub fn remove(&self) -> Result<bool> {
-        self.claim()?.remove(&self.lease)
+        self.claim()?.remove(&self.hold)
     }
 
     /// Returns the number of records after the cursor, without reading them.

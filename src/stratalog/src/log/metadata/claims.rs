@@ -40,10 +40,10 @@ pub(crate) trait CursorStore: Send + Sync {
 
 /// The generation under which a consumer started. While it is alive, its handle cannot advance the cursor
 /// under any other generation, because the handle cannot tell which of its consumers is calling.
-pub(crate) type Lease = Arc<u64>;
+pub(crate) type Hold = Arc<u64>;
 
-/// The lease of a cursor object and its clones, from the last time that one of them opened the cursor.
-pub(crate) type LeaseSlot = Arc<Mutex<Option<Lease>>>;
+/// The hold of a cursor object and its clones, from the last time that one of them opened the cursor.
+pub(crate) type HoldSlot = Arc<Mutex<Option<Hold>>>;
 
 /// One cursor as seen through one handle.
 pub(crate) struct ClaimedCursor<'a> {
@@ -68,12 +68,12 @@ impl<'a> ClaimedCursor<'a> {
     }
 
     /// Claims the cursor as it is now, creating it at the purge point if necessary.
-    pub(crate) fn open(&self) -> Result<(Cursor, Lease)> {
+    pub(crate) fn open(&self) -> Result<(Cursor, Hold)> {
         self.open_with(|_| {})
     }
 
     /// Like [`open`](Self::open), but calls `on_creation` if the cursor did not exist.
-    pub(crate) fn open_with(&self, on_creation: impl FnOnce(&Cursor)) -> Result<(Cursor, Lease)> {
+    pub(crate) fn open_with(&self, on_creation: impl FnOnce(&Cursor)) -> Result<(Cursor, Hold)> {
         let Self { store, stream, name } = *self;
         check_cursor_name(name)?;
         self.settle()?;
@@ -98,23 +98,23 @@ impl<'a> ClaimedCursor<'a> {
     }
 
     /// Claims a cursor that was found with `generation` after a call to [`settle`](Self::settle).
-    pub(crate) fn adopt(&self, generation: u64) -> Lease {
-        let lease = Lease::new(generation);
+    pub(crate) fn adopt(&self, generation: u64) -> Hold {
+        let hold = Hold::new(generation);
         self.edit(|slot| {
             let claim = slot.get_or_insert_default();
             claim.generation = Some(generation);
             claim.exists = true;
             claim.is_pinned = true;
-            claim.leases.push(Arc::downgrade(&lease));
+            claim.holds.push(Arc::downgrade(&hold));
         });
-        lease
+        hold
     }
 
-    /// Returns another lease for a consumer that has claimed the cursor under `generation`.
-    pub(crate) fn lease(&self, generation: u64) -> Lease {
-        let lease = Lease::new(generation);
-        self.edit(|slot| slot.iter_mut().for_each(|claim| claim.leases.push(Arc::downgrade(&lease))));
-        lease
+    /// Returns another hold for a consumer that has claimed the cursor under `generation`.
+    pub(crate) fn hold(&self, generation: u64) -> Hold {
+        let hold = Hold::new(generation);
+        self.edit(|slot| slot.iter_mut().for_each(|claim| claim.holds.push(Arc::downgrade(&hold))));
+        hold
     }
 
     pub(crate) fn advance(&self, seq_id: SeqId) -> Result<Cursor> {
@@ -133,7 +133,7 @@ impl<'a> ClaimedCursor<'a> {
         let claimed = self.edit(|slot| {
             let claim = slot.as_ref()?;
             let generation = claim.generation?;
-            let has_stale_consumer = claim.leases.iter().filter_map(Weak::upgrade).any(|g| *g != generation);
+            let has_stale_consumer = claim.holds.iter().filter_map(Weak::upgrade).any(|g| *g != generation);
             Some((Condition { generation, exists: claim.exists, is_new: false }, has_stale_consumer))
         });
         match claimed {
@@ -186,10 +186,10 @@ impl<'a> ClaimedCursor<'a> {
         self.existing(self.reset(|_| CursorUpdate::Rollback(seq_id), true)?)
     }
 
-    /// Removes the cursor and returns whether it existed. Only a successful removal ends the caller's `lease`.
-    pub(crate) fn remove(&self, lease: &LeaseSlot) -> Result<bool> {
+    /// Removes the cursor and returns whether it existed. Only a successful removal ends the caller's `hold`.
+    pub(crate) fn remove(&self, hold: &HoldSlot) -> Result<bool> {
         let removed = self.reset(|_| CursorUpdate::Drop, false)?.cursor;
-        if lease.lock().take().is_some() {
+        if hold.lock().take().is_some() {
             self.edit(|slot| slot.take_if(|claim| claim.is_idle()));
         }
         Ok(removed.is_some())
@@ -251,7 +251,7 @@ impl<'a> ClaimedCursor<'a> {
         let claims = streams.entry(self.stream).or_default();
         let (name, mut slot) = claims.remove_entry(self.name).unzip();
         if let Some(claim) = &mut slot {
-            claim.leases.retain(|lease| lease.strong_count() > 0);
+            claim.holds.retain(|hold| hold.strong_count() > 0);
         }
         let result = edit(&mut slot);
         if let Some(claim) = slot {
@@ -343,11 +343,11 @@ struct Claim {
     is_pinned: bool,
     /// Whether a rollback or removal by this handle may still be in flight.
     is_unsettled: bool,
-    leases: Vec<Weak<u64>>,
+    holds: Vec<Weak<u64>>,
 }
 
 impl Claim {
     fn is_idle(&self) -> bool {
-        !self.is_unsettled && self.leases.iter().all(|lease| lease.strong_count() == 0)
+        !self.is_unsettled && self.holds.iter().all(|hold| hold.strong_count() == 0)
     }
 }
