@@ -188,6 +188,8 @@ pub(crate) enum Outcome {
     CursorReset,
     /// The cursor belongs to a consumer of all collections.
     LogWideCursor,
+    /// A consumer has yet to learn that the collection was deleted.
+    DeletionWaits,
     /// The SeqId is not in the collection's history. Contains the last one before it that is.
     Diverged(u64),
     /// Someone else holds a lock, for which the operation was not to wait.
@@ -216,6 +218,7 @@ impl Outcome {
             "cursor_not_found" => Outcome::CursorNotFound(number),
             "cursor_reset" => Outcome::CursorReset,
             "log_wide_cursor" => Outcome::LogWideCursor,
+            "deletion_waits" => Outcome::DeletionWaits,
             "diverged" => Outcome::Diverged(number),
             "locked" => Outcome::Locked,
             "not_empty" => Outcome::Exists,

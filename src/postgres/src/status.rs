@@ -25,6 +25,7 @@ pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
     let [cursors, totals, standbys] = query(&store.database, store.deadline()).await?;
     let mut status = IngestStatus::default();
     status.cursors = cursors.rows.iter().map(decode_cursor).collect::<Result<_>>()?;
+    status.cursors.retain(|cursor| !cursor.stream.is_lease());
     status.committed = SeqId(totals.scalar()?);
     let stats = pool.stats();
     let metrics = [

@@ -7,12 +7,12 @@ use pyo3::types::{PyBool, PyDict};
 use stratalog::ingest;
 use stratalog::internal::AppendOptions;
 use stratalog::{
-    CompactOptions, Condition, ConsumeError, Delivery, Durability, LogOffset, Options, PermanentError,
-    ProducerId, ReadMode, Record, Retention, SeqId, Start, StreamId, SubscribeOptions,
+    CollectionKey, CompactOptions, Condition, ConsumeError, Delivery, Durability, LogOffset, Options,
+    PermanentError, ProducerId, ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
 };
 use stratalog_client::ClientOptions;
 
-use crate::callback;
+use crate::callback::{self, Callback, Key};
 use crate::errors::{invalid_argument, unexpected_value};
 use crate::record::LogRecord;
 
@@ -184,7 +184,7 @@ pub(crate) fn for_subscription<F>(
     dead_letter: impl FnOnce(Py<PyAny>) -> F,
 ) -> PyResult<SubscribeOptions>
 where
-    F: Fn(StreamId, LogRecord, String) -> Result<(), ConsumeError> + Send + Sync + 'static,
+    F: Fn(&CollectionKey, LogRecord, String) -> Result<(), ConsumeError> + Send + Sync + 'static,
 {
     Parser::new(kwargs, SubscribeOptions::new().on_report(callback::report))?
         .set("start", start, SubscribeOptions::start)?
@@ -207,13 +207,18 @@ where
         .set("allow_unsynced", plain, SubscribeOptions::allow_unsynced)?
         .set("dead_letter", plain, |options, function| {
             let hook = dead_letter(function);
-            options.dead_letter(move |record: &Record, message: &str| {
+            options.dead_letter(move |collection: &CollectionKey, record: &Record, message: &str| {
                 // The hook cannot receive such a record. The message says which it is, and how to skip it.
                 let decoded =
                     ingest::LogRecord::decode(record.clone()).map_err(|_| PermanentError::new(message))?;
-                hook(record.stream, LogRecord(decoded), message.to_owned())
+                hook(collection, LogRecord(decoded), message.to_owned())
             })
         })?
+        .set("on_delete", plain, |options, function| {
+            let hook = Callback::new(function, None);
+            options.on_delete(move |collection| hook.call(&collection.into(), (Key(collection.clone()),)))
+        })?
+        .set("lease_timeout", seconds, SubscribeOptions::lease_timeout)?
         .finish()
 }
 

@@ -95,7 +95,7 @@ pub(crate) fn subscription<'py>(
         result => result?,
     };
     let Some(status) = status else { return Ok(None) };
-    let dict = dict!(py, status: lag_records, delivered, skipped_records, failures, last_error);
+    let dict = dict!(py, status: lag_records, delivered, skipped_records, dead_letters, failures, last_error);
     dict.set_item("state", format!("{:?}", status.state).to_lowercase())?;
     dict.set_item("seq_id", status.seq_id.0)?;
     dict.set_item("lag_seconds", status.lag_time.as_secs_f64())?;

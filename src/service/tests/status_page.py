@@ -124,8 +124,8 @@ def test_status_page_shows_live_stats(page: Page, tmp_path: Path, width: int) ->
 def test_stuck_tenant_is_named_until_it_is_consumed(page: Page, tmp_path: Path) -> None:
     is_fixed = threading.Event()
 
-    def consume(tenant: object, records: stratalog.Records) -> None:
-        assert tenant != "<i>stuck</i>" or is_fixed.is_set()
+    def consume(tenant: stratalog.CollectionKey, records: stratalog.Records) -> None:
+        assert tenant.name != "<i>stuck</i>" or is_fixed.is_set()
 
     with service(tmp_path) as (ingest, url), ingest.subscribe_all(consume, "indexer", purge=True):
         for tenant in [*map(str, range(500)), "<i>stuck</i>", *map(str, range(500, 1000))]:

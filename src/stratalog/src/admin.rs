@@ -161,7 +161,7 @@ impl Admin<'_> {
 
         let source = &self.0.source;
         let mut streams_by_name = BTreeMap::<_, Vec<_>>::new();
-        for (stream, name, _) in self.0.metadata.read().cursors() {
+        for (stream, name, _) in self.0.metadata.read().listed_cursors() {
             streams_by_name.entry(name.to_owned()).or_default().push(stream);
         }
         metrics::describe_gauge!("stratalog_cursor_lag_records", "Unconsumed records, by cursor name");

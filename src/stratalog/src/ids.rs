@@ -114,6 +114,23 @@ impl StreamId {
     /// Every stream that has no cursor of the same name counts a log-wide cursor as one at its purge point.
     pub const ALL: StreamId = StreamId::from_u128(0xa11c_011e_c710_4a11_8a11_5f3b_9d27_e640);
 
+    /// The first half of the ID of each reserved stream that holds a consumer's lease.
+    const LEASE_PREFIX: [u8; 8] = 0xa11c_011e_1ea5_8e00_u64.to_be_bytes();
+
+    /// Returns the reserved stream that holds the lease of the log-wide cursor `name`.
+    pub(crate) fn lease_of(name: &str) -> Self {
+        let mut id = Self::named(name);
+        id.0[..8].copy_from_slice(&Self::LEASE_PREFIX);
+        id
+    }
+
+    /// Returns whether this is such a stream, whose cursor listings omit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_lease(self) -> bool {
+        self.0.starts_with(&Self::LEASE_PREFIX)
+    }
+
     /// Derives a stream ID from a name. The result is the same in every log.
     ///
     /// Unlike a conversion to [`StreamName`], this hashes every string, even a UUID. The result is a version 5

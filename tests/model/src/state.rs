@@ -47,6 +47,8 @@ pub(crate) struct Stream {
     pub(crate) inherited: u64,
     /// Whether the stream has had records, but none since it was deleted.
     pub(crate) is_deleted: bool,
+    /// The last log offset that a deletion has removed. An observed state does not have it.
+    pub(crate) last_deleted: u64,
 }
 
 impl Stream {
@@ -109,7 +111,7 @@ pub(crate) enum Step {
     /// Part of a retention round, which purges each stream by an unknown amount, at most up to its offset.
     /// Before it purges a stream, it creates the log-wide cursors that the stream lacks.
     PartialRetention { upto: PerStream },
-    /// Purges a whole stream and removes its cursors and attributes.
+    /// Purges a whole stream and removes its cursors and attributes, but leaves the log-wide cursors at its end.
     Delete { stream: u64 },
     /// Creates `stream` from the records of `source`, starting at `from`.
     Fork { source: u64, stream: u64, from: u64 },
@@ -150,6 +152,29 @@ impl State {
     pub(crate) fn missing_cursors(&self, stream: u64) -> Vec<u64> {
         let names = self.own_cursors(LOG_WIDE).map(|(name, _)| name);
         names.filter(|name| !self.cursors.contains_key(&(stream, *name))).collect()
+    }
+
+    fn is_log_wide(&self, name: u64) -> bool {
+        self.cursors.contains_key(&(LOG_WIDE, name))
+    }
+
+    /// Returns whether a fork of the stream would inherit a cursor.
+    pub(crate) fn has_inheritable_cursors(&self, stream: u64) -> bool {
+        self.own_cursors(stream).any(|(name, _)| !self.is_log_wide(name))
+    }
+
+    /// Returns whether a log-wide cursor has not moved past the stream's last deletion.
+    pub(crate) fn has_waiting_deletion(&self, stream: u64) -> bool {
+        let deleted = 1..=self.stream(stream).last_deleted;
+        self.own_cursors(stream).any(|(name, position)| self.is_log_wide(name) && deleted.contains(&position))
+    }
+
+    /// Returns the names of the cursors that a deletion of the stream leaves.
+    pub(crate) fn cursors_after_deletion(&self, stream: u64) -> Vec<u64> {
+        let contents = self.stream(stream);
+        let is_kept = |name: &u64| !contents.is_deleted || self.cursors.contains_key(&(stream, *name));
+        let log_wide = self.own_cursors(LOG_WIDE).map(|(name, _)| name);
+        log_wide.filter(|name| contents.last_offset() > 0 && is_kept(name)).collect()
     }
 
     /// Returns the position of the slowest cursor. A log-wide one that the stream lacks is at its purge point.
@@ -207,25 +232,29 @@ impl State {
             Step::PartialRetention { .. } => {}
             Step::Delete { stream } => {
                 let last_offset = self.stream(*stream).last_offset();
+                let kept = self.cursors_after_deletion(*stream);
                 self.streams[*stream as usize].purged = last_offset;
+                self.streams[*stream as usize].last_deleted = last_offset;
                 self.streams[*stream as usize].is_deleted = last_offset > 0;
                 self.producers
                     .iter_mut()
                     .flatten()
                     .for_each(|last| last.is_deleted |= last.stream == *stream);
                 self.cursors.retain(|(owner, _), _| owner != stream);
+                self.cursors.extend(kept.into_iter().map(|name| ((*stream, name), last_offset)));
                 self.attributes.retain(|(owner, _), _| owner != stream);
             }
             Step::Fork { source, stream, from } => {
                 let parent = self.stream(*source).clone();
-                let cursors: Vec<_> = self.own_cursors(*source).collect();
+                let cursors: Vec<_> =
+                    self.own_cursors(*source).filter(|(name, _)| !self.is_log_wide(*name)).collect();
                 let purged = parent.purged.max(from - 1);
                 for (name, position) in cursors {
                     let position = if position < parent.purged { position } else { position.max(purged) };
                     self.cursors.insert((*stream, name), position);
                 }
                 let inherited = parent.last_offset();
-                self.streams[*stream as usize] = Stream { purged, inherited, is_deleted: false, ..parent };
+                self.streams[*stream as usize] = Stream { purged, inherited, ..parent };
             }
             Step::SkipSeqIds { seq } => self.last_seq = self.last_seq.max(*seq),
             Step::SkipOffsets { stream, offset } => {

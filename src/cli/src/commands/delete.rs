@@ -3,9 +3,9 @@
 use std::fmt;
 
 use serde::Serialize;
-use stratalog::StreamName;
 use stratalog::ingest::Ingest;
 use stratalog::internal::{CHROMA_OWNER, check_deletable};
+use stratalog::{StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{escape_control, list, quantity};
@@ -19,6 +19,8 @@ use crate::{collection, parse};
 /// Only a tombstone remains, so that log offsets are not reused if the collection is written to again.
 /// Without --yes, this is a dry run. With --yes, it takes the write lock of a directory. Run `compact`
 /// afterwards to erase the records from disk.
+///
+/// Each consumer of all collections keeps its cursor until it has learned of the deletion.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -43,6 +45,8 @@ struct Summary<'a> {
     collection: &'a str,
     records: u64,
     cursors: Vec<String>,
+    /// The cursors of the consumers that have yet to learn of the deletion.
+    waiting_consumers: Vec<String>,
     last_seq_id: u64,
     #[serde(flatten)]
     freed: Option<FreedSpace>,
@@ -67,7 +71,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             done: args.yes,
             collection: name,
             records: collection::live_records(&status),
-            cursors: log.collection(stream).cursors()?.into_iter().map(|cursor| cursor.name).collect(),
+            cursors: cursor_names(log, stream)?,
+            waiting_consumers: cursor_names(log, StreamId::ALL)?,
             last_seq_id: status.last_seq_id.0,
             freed: None,
         })
@@ -79,7 +84,9 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
                 log.collection(stream).remove_attribute(CHROMA_OWNER)?;
             }
             log.delete_log(stream)?;
-            Ok(summary)
+            // A consumer that is running may have been quick. The deletion has succeeded even if this request fails.
+            let waiting_consumers = cursor_names(log, stream).unwrap_or(summary.waiting_consumers);
+            Ok(Summary { waiting_consumers, ..summary })
         })?;
         Summary { freed, ..summary }
     } else {
@@ -89,6 +96,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     Ok(Exit::Success)
 }
 
+fn cursor_names(log: &Ingest, stream: StreamId) -> stratalog::Result<Vec<String>> {
+    Ok(log.collection(stream).cursors()?.into_iter().map(|cursor| cursor.name).collect())
+}
+
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = if self.done { "deleted " } else { "would delete" };
@@ -96,6 +107,10 @@ impl fmt::Display for Summary<'_> {
         let name = escape_control(self.collection);
         let last = self.last_seq_id;
         writeln!(f, "{verb} {records} from {name}, up to SeqId {last} (cursors: {})", list(&self.cursors))?;
+        if !self.waiting_consumers.is_empty() {
+            let verb = if self.done { "have yet to" } else { "would" };
+            writeln!(f, "consumers that {verb} learn of the deletion: {}", list(&self.waiting_consumers))?;
+        }
         match &self.freed {
             Some(freed) => write!(f, "{freed}"),
             None if self.done => Ok(()),

@@ -15,7 +15,8 @@ use crate::{collection, parse};
 /// Fork a collection. Unless the service stores the log in PostgreSQL, no records are copied.
 ///
 /// The new collection inherits the source's records, SeqIds, log offsets and cursors. After that, the two
-/// are independent: purging or deleting one does not affect the other.
+/// are independent: purging or deleting one does not affect the other. A consumer of all collections receives the
+/// fork from its first record.
 ///
 /// On a directory, this command takes the write lock.
 #[derive(Debug, clap::Args)]

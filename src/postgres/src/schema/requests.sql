@@ -22,6 +22,7 @@ create type status as enum (
     'log_wide_cursor',      -- the cursor cannot be removed from one collection
     'diverged',             -- the number is the last SeqId in the history before the requested one
     'locked',               -- someone else holds a lock
+    'deletion_waits',       -- a consumer has yet to learn that the collection was deleted
     'not_empty',
     'too_many_attributes'
 );

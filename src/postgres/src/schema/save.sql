@@ -56,7 +56,7 @@ begin
             item := check_move(state, stored, save.expected, known_offset_in(save.span, save.seq), is_forward => true);
             if item.status = 'done' then
                 moved := moved || row(state.id, save.cursor_name, item.log_offset, save.expected)::cursors;
-                if stored.name is null and state.settled_cursor = save.cursor_name then
+                if stored.name is null and is_unsettled_by(state, save.cursor_name) then
                     unsettled := unsettled || state.id;
                 end if;
                 item := make_outcome(

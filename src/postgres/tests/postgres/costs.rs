@@ -280,6 +280,37 @@ fn polls_do_not_look_up_idle_collections() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn search_for_backlogs_skips_the_collections_whose_consumers_know_everything() {
+    const ROUNDS: u64 = 20;
+    const SEARCHES: u64 = 200;
+    let server = PrivateServer::start();
+    let ingest = options("log").connect(&server.address).unwrap();
+    let all =
+        ingest.subscribe_all(SubscribeOptions::from(Start::cursor("c")).purge(true), |_, _| Ok(())).unwrap();
+    for round in 0..ROUNDS {
+        let [deleted, recreated, fork] =
+            ["deleted", "recreated", "fork"].map(|kind| format!("{kind} {round}"));
+        for name in [&deleted, &recreated] {
+            ingest.submit_embedding(name, &record("a")).unwrap();
+            ingest.delete_log(name).unwrap();
+        }
+        all.wait_for(&recreated, ingest.submit_embedding(&recreated, &record("a")).unwrap(), TIMEOUT)
+            .unwrap();
+        ingest.collection(&recreated).fork(&fork, LogOffset(1)).unwrap();
+    }
+    wait_until("nothing lags", || all.status().unwrap().is_empty());
+    ingest.close().unwrap();
+
+    let before = server.statistic(ROWS_READ);
+    let ingest = options("log").connect(&server.address).unwrap();
+    (0..SEARCHES).for_each(|_| assert_eq!(ingest.backlogs("c", 1).unwrap(), []));
+    ingest.close().unwrap();
+    let rows = server.statistic(ROWS_READ) - before;
+    assert!(rows < SEARCHES * ROUNDS / 2, "{rows} rows were read");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn batches_of_the_service_share_their_lookups() {
     const BATCHES: usize = 64;
     let server = counting_server();

@@ -13,7 +13,7 @@
 from ._follow import BatchIterator
 from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, Start, repair, restore, verify
-from .base import Cursor, Retention, StreamCursor, StreamInfo, StreamStats
+from .base import CollectionKey, Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
 from .ingest import (
     Collection,
@@ -34,6 +34,7 @@ __all__ = [
     "BatchIterator",
     "Changes",
     "Collection",
+    "CollectionKey",
     "CollectionProgress",
     "Cursor",
     "Error",

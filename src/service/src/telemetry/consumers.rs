@@ -18,7 +18,7 @@ const MAX_WAITING_COLLECTIONS: usize = 10;
 pub(super) struct CursorStats {
     /// The number of collections whose purges the cursor holds back.
     pub(super) collections: u64,
-    /// The number of unconsumed records.
+    /// The number of unconsumed records, and of the deletions that are waiting.
     pub(super) lag_records: u64,
     /// The age of the oldest unconsumed record, or 0 if there is none.
     pub(super) lag_seconds: f64,
@@ -69,6 +69,7 @@ impl CursorStats {
         }
         for lag in lags {
             let stats = consumers.entry(lag.cursor).or_default();
+            stats.lag_records += u64::from(lag.is_deletion);
             stats.lag_seconds = stats.lag_seconds.max(lag.age.as_secs_f64());
         }
         CursorStats::limit_names(consumers)
@@ -102,6 +103,8 @@ impl CursorStats {
 pub(super) struct WaitingCollection {
     collection: String,
     name: Option<String>,
+    /// Whether it is the collection's deletion that waits.
+    is_deleted: bool,
     cursor: String,
     lag_records: u64,
     lag_seconds: f64,
@@ -112,16 +115,14 @@ impl WaitingCollection {
     pub(super) fn first_of<'a>(lags: impl Iterator<Item = &'a Lag<'a>>) -> Vec<Self> {
         let mut listed = HashSet::new();
         let describe = |lag: &Lag<'_>| WaitingCollection {
-            collection: lag.collection.id.to_string(),
-            name: lag.collection.name.clone(),
+            collection: lag.collection.to_string(),
+            name: lag.name.map(str::to_owned),
+            is_deleted: lag.is_deletion,
             cursor: lag.cursor.to_owned(),
             lag_records: lag.records,
             lag_seconds: lag.age.as_secs_f64(),
         };
-        lags.filter(|lag| listed.insert(lag.collection.id))
-            .take(MAX_WAITING_COLLECTIONS)
-            .map(describe)
-            .collect()
+        lags.filter(|lag| listed.insert(lag.collection)).take(MAX_WAITING_COLLECTIONS).map(describe).collect()
     }
 }
 

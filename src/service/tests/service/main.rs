@@ -24,6 +24,7 @@ mod full_volume;
 mod header_floods;
 mod hostile_input;
 mod ingest_service;
+mod leases;
 mod legacy_clients;
 mod limits;
 mod log_service;

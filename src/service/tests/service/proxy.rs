@@ -93,6 +93,27 @@ pub(crate) async fn unreliable(upstream: SocketAddr, network: watch::Receiver<Ne
     spawn(move || Some(upstream), relay).await
 }
 
+/// An [`unreliable`] proxy with its switch.
+pub(crate) struct Link {
+    pub(crate) address: SocketAddr,
+    network: watch::Sender<Network>,
+}
+
+impl Link {
+    pub(crate) async fn to(upstream: SocketAddr) -> Link {
+        let (network, condition) = watch::channel(Network::Up);
+        Link { address: unreliable(upstream, condition).await, network }
+    }
+
+    pub(crate) fn cut(&self) {
+        self.network.send_replace(Network::Down);
+    }
+
+    pub(crate) fn restore(&self) {
+        self.network.send_replace(Network::Up);
+    }
+}
+
 /// Starts a proxy that delays data and drops connections at random.
 pub(crate) async fn flaky(upstream: SocketAddr, seed: u64) -> SocketAddr {
     let mut rng = Rng::with_seed(seed);

@@ -150,7 +150,8 @@ async fn lag_of_log_wide_cursor_includes_collections_that_lack_it() {
     }
     append("recreated", 1);
 
-    let lag = 40 + 2 + 1;
+    // A deletion that waits counts as one record, unless the collection has records again.
+    let lag = 40 + 2 + 1 + 1;
     // This is the sum that the CLI shows.
     assert_eq!(
         ingest.backlogs("indexer", 1).unwrap().iter().map(|backlog| backlog.records).sum::<u64>(),
@@ -204,6 +205,30 @@ async fn stuck_tenant_is_named_until_it_is_consumed() {
     consume(11);
     assert_eq!((waiting().len(), lag_seconds("indexer")), (0, 0.0));
     assert_eq!(lag_seconds(stratalog::internal::CHROMA_RETENTION_CURSOR), 0.0);
+    client.close().unwrap();
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_deletion_is_lag_until_it_is_delivered() {
+    let service = TestServer::with_config(enable_status).await;
+    let status = service.status_address.unwrap();
+    let client = connect(service.address);
+    let subscribe = || client.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap();
+    let last = client.submit_embedding("acme", &OperationRecord::add("a")).unwrap();
+    subscribe().wait_for("acme", last, None).unwrap();
+    client.delete_log("acme").unwrap();
+
+    wait_for_metric(status, "cursor_lag_records{name=\"indexer\"}", 1);
+    let lag_seconds = || status_json(status)["cursors"]["indexer"]["lag_seconds"].as_f64().unwrap();
+    let earlier = lag_seconds();
+    assert!(0.0 < earlier && earlier < lag_seconds());
+    assert_eq!(status_json(status)["waiting_collections"][0]["is_deleted"], true);
+
+    let indexer = subscribe();
+    wait_for_metric(status, "cursor_lag_records{name=\"indexer\"}", 0);
+    assert_eq!(lag_seconds(), 0.0);
+    drop(indexer);
     client.close().unwrap();
     service.shutdown().await;
 }

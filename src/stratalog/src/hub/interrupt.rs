@@ -48,7 +48,12 @@ impl Interrupt {
     /// Returns an interrupt with the same condition, which leaves a request three more seconds, as to save a cursor.
     #[must_use]
     pub fn with_grace(&self) -> Self {
-        Interrupt { grace: Self::GRACE, ..self.clone() }
+        self.with_grace_of(Self::GRACE)
+    }
+
+    /// Like [`with_grace`](Self::with_grace), for another duration.
+    pub(crate) fn with_grace_of(&self, grace: Duration) -> Self {
+        Interrupt { grace, ..self.clone() }
     }
 
     /// Returns the interrupt of the innermost [`scope`](Self::scope) on this thread.

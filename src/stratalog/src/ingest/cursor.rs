@@ -1,9 +1,18 @@
 //! The handle to a collection's cursor.
 
-use super::backend::Peek;
-use super::{Collection, LogRecords};
+use std::time::Duration;
+
+use super::backend::{CursorState, PageRequest, Peek, read_status};
+use super::{Collection, CollectionStatus, LogRecords};
+use crate::hub::Interrupt;
+use crate::log::cancellation::Cancellation;
 use crate::log::metadata::claims::{ClaimedCursor, HoldSlot};
-use crate::{Cursor, Result, SeqId};
+use crate::sync::{Instant, thread};
+use crate::{Cursor, Error, Result, SeqId};
+
+/// The interval at which a wait looks at the cursor doubles within these limits.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to a named cursor, created by [`Collection::cursor`]. See [`Collection`] for an example.
 ///
@@ -84,8 +93,8 @@ impl CollectionCursor {
     /// Durably moves the cursor back to a SeqId.
     ///
     /// A consumer that is already running fails with [`CursorReset`](crate::Error::CursorReset) at its next
-    /// advance. [`subscribe_all`](super::Ingest::subscribe_all) follows the rollback instead, if it advances the cursor
-    /// for its consumer.
+    /// advance. [`subscribe_all`](super::Ingest::subscribe_all) delivers the records again instead, even if the collection
+    /// is idle, provided that it advances the cursor for its consumer.
     ///
     /// # Errors
     /// Returns [`CursorNotFound`](crate::Error::CursorNotFound) if the cursor does not exist,
@@ -100,7 +109,8 @@ impl CollectionCursor {
     /// # Errors
     /// Fails with the kind [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the cursor belongs to
     /// [`subscribe_all`](super::Ingest::subscribe_all), which would lose its position in the collection. Remove such
-    /// a cursor with [`retire_cursor`](super::Ingest::retire_cursor).
+    /// a cursor with [`retire_cursor`](super::Ingest::retire_cursor). A deleted collection allows the removal, after which
+    /// the consumer does not learn of the deletion.
     pub fn remove(&self) -> Result<bool> {
         self.claim()?.remove(&self.hold)
     }
@@ -110,6 +120,102 @@ impl CollectionCursor {
         let Peek { log_offsets, cursor, .. } =
             self.collection.ingest.admin().peek(self.collection.id(), &self.name)?;
         Ok(log_offsets.end.0.saturating_sub(log_offsets.start.max(cursor.unwrap_or_default().next()).0))
+    }
+
+    /// Blocks until the cursor has passed the collection's records through `seq_id`, which its consumer has then handled.
+    ///
+    /// The consumer may be in any process, and need not be running yet. This polls the cursor at intervals of up to 100 ms.
+    /// It does not learn why a consumer is slow, and does not shorten its [linger](crate::SubscribeOptions::linger). A
+    /// record that the consumer has skipped, such as a dead letter, counts as passed.
+    ///
+    /// # Errors
+    /// Returns [`TimedOut`](Error::TimedOut) if the timeout expires first, which an outage can delay by a few seconds.
+    /// Returns [`Diverged`](Error::Diverged) if `seq_id` is not in the log, and [`Deleted`](Error::Deleted) if the record
+    /// has been deleted with its collection. Also fails if the collection has never had a record.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use stratalog::ingest::{Ingest, OperationRecord};
+    ///
+    /// let ingest = Ingest::ephemeral()?;
+    /// # let _indexer = ingest.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(()))?;
+    /// let seq_id = ingest.submit_embedding("acme", &OperationRecord::add("invoice-1"))?;
+    /// ingest.collection("acme").cursor("indexer").wait_for(seq_id, Duration::from_secs(60))?;
+    /// # Ok::<(), stratalog::Error>(())
+    /// ```
+    pub fn wait_for(&self, seq_id: SeqId, timeout: impl Into<Option<Duration>>) -> Result<()> {
+        let deadline = timeout.into().and_then(|timeout| Instant::now().checked_add(timeout));
+        self.wait_while(seq_id, deadline, || true).map(drop)
+    }
+
+    /// Like [`wait_for`](Self::wait_for), but returns `false` once `condition` no longer holds.
+    pub(super) fn wait_while(
+        &self,
+        seq_id: SeqId,
+        deadline: Option<Instant>,
+        condition: impl Fn() -> bool,
+    ) -> Result<bool> {
+        let Collection { ingest, name, .. } = &self.collection;
+        let mut interval = MIN_POLL_INTERVAL;
+        let mut first_life = None;
+        while condition() {
+            Cancellation::check_current()?;
+            ingest.feed().check_process()?;
+            if ingest.feed().is_read_only() {
+                ingest.feed().refresh()?;
+            }
+            let (status, state) = self.look_up(seq_id, seq_id, deadline)?;
+            // A deletion moves the cursor too, which must not look as if the record had been consumed.
+            let is_deleted = *first_life.get_or_insert(status.last_deleted) != status.last_deleted
+                || status
+                    .purged
+                    .is_some_and(|point| status.is_deleted_at(point.log_offset) && seq_id <= point.seq_id);
+            if is_deleted || !status.exists() && status.last_deleted.0 > 0 {
+                return Err(Error::Deleted { stream: name.clone() });
+            }
+            if !status.exists() {
+                return Err(Error::Invalid(format!("cannot wait for collection {name}: it has no records")));
+            }
+            // The SeqId may be a later one of another collection, which this cursor need never reach.
+            if state.cursor.is_some_and(|cursor| cursor.seq_id >= seq_id.min(status.last_seq_id)) {
+                return Ok(true);
+            }
+            let remaining =
+                deadline.map_or(interval, |deadline| deadline.saturating_duration_since(Instant::now()));
+            if remaining.is_zero() {
+                return Err(Error::TimedOut { stream: name.clone(), seq_id });
+            }
+            thread::sleep(interval.min(remaining));
+            interval = MAX_POLL_INTERVAL.min(2 * interval);
+        }
+        Ok(false)
+    }
+
+    /// Returns the collection's status and the cursor's state, for a thread that waits for `awaited` until `deadline`. Fails
+    /// unless `position` is in the log.
+    pub(super) fn look_up(
+        &self,
+        position: SeqId,
+        awaited: SeqId,
+        deadline: Option<Instant>,
+    ) -> Result<(CollectionStatus, CursorState)> {
+        let Collection { ingest, name, .. } = &self.collection;
+        let request = PageRequest {
+            after: position,
+            cursor: Some(self.name.clone()),
+            ..PageRequest::status(name.id())
+        };
+        let late = Interrupt::soon_after(deadline);
+        let page = match late.scope(|| read_status(ingest.backend()?, request)) {
+            Err(error) if late.may_have_caused(&error) => {
+                Err(Error::TimedOut { stream: name.clone(), seq_id: awaited })
+            }
+            result => result.map_err(|error| error.named(name)),
+        }?;
+        let state = page.cursor.ok_or(Error::Internal("the backend has not looked up the cursor"))?;
+        Ok((page.collection.status, state))
     }
 
     fn claim(&self) -> Result<ClaimedCursor<'_>> {

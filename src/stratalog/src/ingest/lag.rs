@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use super::CollectionInfo;
-use super::backend::{Backend, CHROMA_RETENTION_CURSOR};
+use super::backend::{Backend, CHROMA_RETENTION_CURSOR, PageLimits, PageRequest, answer_all};
 use crate::{Cursor, LogOffset, Result, StreamId};
 
 /// The number of collections to list for a log-wide cursor, among those in which it has no position yet. Listing all
@@ -17,24 +17,51 @@ const MAX_UNVISITED: usize = 10;
 pub struct Lag<'a> {
     /// The cursor's name.
     pub cursor: &'a str,
-    /// The collection.
-    pub collection: &'a CollectionInfo,
+    /// The collection's ID.
+    pub collection: StreamId,
+    /// The collection's name, if it has one.
+    pub name: Option<&'a str>,
     /// The number of unconsumed records, which is not 0.
     pub records: u64,
     /// The age of the first of them.
     pub age: Duration,
+    /// Whether the collection is deleted, which counts as one record until the cursor's consumer has learned of it.
+    pub is_deletion: bool,
+    first_offset: LogOffset,
 }
 
 impl<'a> Lag<'a> {
     /// Returns the lag of a cursor that has consumed the records up to an offset, if it has any. The age is left at zero.
     fn after(cursor: &'a str, collection: &'a CollectionInfo, consumed: LogOffset) -> Option<Self> {
         let unpurged = &collection.status.log_offsets;
-        let records = unpurged.end.0.saturating_sub(consumed.next().max(unpurged.start).0);
-        (records > 0).then_some(Lag { cursor, collection, records, age: Duration::ZERO })
+        let first_offset = consumed.next().max(unpurged.start);
+        let records = unpurged.end.0.saturating_sub(first_offset.0);
+        (records > 0).then_some(Lag {
+            cursor,
+            collection: collection.id,
+            name: collection.name.as_deref(),
+            records,
+            age: Duration::ZERO,
+            is_deletion: false,
+            first_offset,
+        })
+    }
+
+    /// Returns the lag of a cursor that is at a deletion. The age is left at zero.
+    fn of_deletion(cursor: &'a Cursor) -> Self {
+        Lag {
+            cursor: &cursor.name,
+            collection: cursor.stream,
+            name: None,
+            records: 1,
+            age: Duration::ZERO,
+            is_deletion: true,
+            first_offset: cursor.log_offset,
+        }
     }
 
     fn first_record(&self) -> (StreamId, LogOffset) {
-        (self.collection.id, LogOffset(self.collection.status.log_offsets.end.0 - self.records))
+        (self.collection, self.first_offset)
     }
 }
 
@@ -44,14 +71,41 @@ pub(super) fn list<'a>(
     cursors: &'a [Cursor],
     collections: &'a [CollectionInfo],
 ) -> Result<Vec<Lag<'a>>> {
-    let by_id: HashMap<_, _> = collections.iter().map(|info| (info.id, info)).collect();
+    let existing = collections.iter().filter(|info| info.status.exists());
+    let by_id: HashMap<_, _> = existing.map(|info| (info.id, info)).collect();
     let consumers = cursors.iter().filter(|cursor| cursor.name != CHROMA_RETENTION_CURSOR);
     let behind = consumers
         .filter_map(|cursor| Lag::after(&cursor.name, by_id.get(&cursor.stream)?, cursor.log_offset));
-    let mut lags = with_ages(backend, behind.collect())?;
+    let deletions = list_deletions(backend, cursors, |id| by_id.contains_key(&id))?;
+    let mut lags = with_ages(backend, behind.chain(deletions).collect())?;
     lags.extend(list_unvisited(backend, cursors, collections)?);
     lags.sort_by_key(|lag| Reverse((lag.age, lag.records)));
     Ok(lags)
+}
+
+/// Returns the deletions that are waiting for the consumers of log-wide cursors, in the collections that are not listed.
+fn list_deletions<'a>(
+    backend: &dyn Backend,
+    cursors: &'a [Cursor],
+    is_listed: impl Fn(StreamId) -> bool,
+) -> Result<Vec<Lag<'a>>> {
+    let log_wide = cursors.iter().filter(|cursor| cursor.stream == StreamId::ALL);
+    let log_wide: HashSet<_> = log_wide.map(|cursor| &cursor.name).collect();
+    let unlisted = cursors.iter().filter(|cursor| {
+        cursor.log_offset > LogOffset(0) && log_wide.contains(&cursor.name) && !is_listed(cursor.stream)
+    });
+    // A collection is also missing from the list if it has been created since.
+    let ids = BTreeSet::from_iter(unlisted.clone().map(|cursor| cursor.stream));
+    let requests: Vec<_> = ids.into_iter().map(PageRequest::status).collect();
+    let mut statuses = HashMap::new();
+    for page in answer_all(&requests, |list| backend.read_many(list, PageLimits::SCAN))? {
+        let CollectionInfo { id, status, .. } = page?.collection;
+        statuses.insert(id, status);
+    }
+    let is_at_deletion = |cursor: &&Cursor| {
+        statuses.get(&cursor.stream).is_some_and(|status| status.is_deleted_at(cursor.log_offset))
+    };
+    Ok(unlisted.filter(is_at_deletion).map(Lag::of_deletion).collect())
 }
 
 /// Returns the oldest lags of each log-wide cursor in the collections that lack a cursor of its name.
@@ -64,11 +118,11 @@ fn list_unvisited<'a>(
     let log_wide: BTreeSet<_> =
         keys.clone().filter(|(id, _)| *id == StreamId::ALL).map(|(_, name)| name).collect();
     let visited: HashSet<_> = keys.filter(|(_, name)| log_wide.contains(name)).collect();
-    let lacks = |info: &CollectionInfo, name| !visited.contains(&(info.id, name));
+    let lacks = |id, name| !visited.contains(&(id, name));
 
     // All cursors that a collection lacks have the same lag there, so it is looked up for only one of them.
     let unvisited = collections.iter().filter_map(|info| {
-        Lag::after(log_wide.iter().copied().find(|name| lacks(info, *name))?, info, LogOffset(0))
+        Lag::after(log_wide.iter().copied().find(|name| lacks(info.id, *name))?, info, LogOffset(0))
     });
     let mut unvisited = with_ages(backend, unvisited.collect())?;
     unvisited.sort_by_key(|lag| Reverse(lag.age));

@@ -20,7 +20,7 @@ pub struct CollectionStatus {
     ///
     /// The flag is cleared once those records are purged.
     pub is_fork: bool,
-    /// The last log offset that a deletion has removed, or 0 if there is none.
+    /// The last log offset that a deletion has removed, or 0 if there is none. A fork inherits that of its source.
     pub last_deleted: LogOffset,
 }
 
@@ -53,6 +53,19 @@ impl CollectionStatus {
     #[must_use]
     pub fn purged_records(&self) -> u64 {
         self.log_offsets.start.previous().0.saturating_sub(self.last_deleted.0)
+    }
+
+    /// Returns whether a deletion has removed the record at `log_offset`. A log-wide cursor that is at such a record belongs
+    /// to a consumer that has yet to learn of the deletion.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_deleted_at(&self, log_offset: LogOffset) -> bool {
+        (LogOffset(1)..=self.last_deleted).contains(&log_offset)
+    }
+
+    /// Returns whether the collection has had a record since it was last deleted.
+    pub(crate) fn exists(&self) -> bool {
+        self.log_offsets.end.previous() > self.last_deleted
     }
 
     /// Returns whether `other` reflects a write that this status does not.
@@ -89,8 +102,7 @@ impl CollectionInfo {
 
     /// Returns the collection with its stored name, unless it has never held a record or is deleted.
     pub(crate) fn existing_name(&self) -> Option<StreamName> {
-        let exists = self.status.log_offsets.end.previous() > self.status.last_deleted;
-        exists.then(|| self.name.clone().map_or(self.id.into(), StreamName::verbatim))
+        self.status.exists().then(|| self.name.clone().map_or(self.id.into(), StreamName::verbatim))
     }
 }
 

@@ -22,6 +22,9 @@ pub trait CommitObserver: Send + Sync {
         self.committed(stream);
     }
 
+    /// Called when a cursor of `stream` has been rolled back. Only a local log reports this.
+    fn rolled_back(&self, _stream: StreamId) {}
+
     /// Called once per group commit, even if it added no records to any stream.
     fn log_advanced(&self);
 
@@ -79,6 +82,11 @@ impl Observers {
     pub(crate) fn deleted(&self, stream: StreamId) {
         let list = Arc::clone(&self.list.read());
         deferred::call_unlocked(move || for_each(&list, |observer| observer.deleted(stream)));
+    }
+
+    pub(crate) fn rolled_back(&self, stream: StreamId) {
+        let list = Arc::clone(&self.list.read());
+        deferred::call_unlocked(move || for_each(&list, |observer| observer.rolled_back(stream)));
     }
 
     pub(crate) fn watched_streams(&self) -> Vec<StreamId> {

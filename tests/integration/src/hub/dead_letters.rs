@@ -15,7 +15,7 @@ fn hook_receives_only_rejected_records_in_order() {
         log.stream(stream(1)).append(batch(0, 20, 20)).unwrap();
         let (tx, rx) = mpsc::channel();
         let rejected = tx.clone();
-        let options = from_start().delivery(delivery).dead_letter(move |record, message| {
+        let options = from_start().delivery(delivery).dead_letter(move |_, record, message| {
             assert_eq!(message, "bad");
             Ok(rejected.send((record.seq_id.0, true))?)
         });
@@ -41,7 +41,7 @@ fn record_is_not_skipped_after_failed_hook() {
     for (callback, hook) in [(temporary, temporary), (permanent, temporary), (permanent, permanent)] {
         let log = memory_log();
         fill(&log, stream(1), 2);
-        let options = from_start().max_attempts(2).dead_letter(move |_, _| hook());
+        let options = from_start().max_attempts(2).dead_letter(move |_, _, _| hook());
         let subscription = log.stream(stream(1)).subscribe(options, move |_| callback()).unwrap();
         wait_for_state(&subscription, SubscriptionState::Stopped);
         assert_eq!(subscription.status().seq_id, SeqId(0));
@@ -53,7 +53,7 @@ fn temporary_error_diverts_nothing_without_max_attempts() {
     let log = memory_log();
     fill(&log, stream(1), 2);
     let delay = std::time::Duration::from_millis(1);
-    let options = from_start().initial_backoff(delay).max_backoff(delay).dead_letter(|_, _| Ok(()));
+    let options = from_start().initial_backoff(delay).max_backoff(delay).dead_letter(|_, _, _| Ok(()));
     let subscription = log.stream(stream(1)).subscribe(options, |_| Err("down".into())).unwrap();
     testkit::wait_until("it has kept failing", || subscription.status().failures > 20);
     assert_eq!(subscription.status().seq_id, SeqId(0));
@@ -76,7 +76,7 @@ fn error_stays_permanent_inside_another() {
         assert_eq!(stopping.status().failures, 1);
 
         let (tx, rx) = mpsc::channel();
-        let options = from_start().dead_letter(move |_, message| Ok(tx.send(message.to_owned())?));
+        let options = from_start().dead_letter(move |_, _, message| Ok(tx.send(message.to_owned())?));
         let _diverting = log.stream(stream(1)).subscribe(options, reject).unwrap();
         assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), expected);
     }

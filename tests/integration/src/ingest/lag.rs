@@ -24,7 +24,7 @@ fn lags(ingest: &Ingest) -> Vec<(String, String, Duration)> {
     let cursors = ingest.status().unwrap().cursors;
     let collections = ingest.collections().unwrap();
     let lags = ingest.admin().lags(&cursors, &collections).unwrap();
-    lags.iter().map(|lag| (lag.cursor.to_owned(), lag.collection.name.clone().unwrap(), lag.age)).collect()
+    lags.iter().map(|lag| (lag.cursor.to_owned(), lag.name.unwrap().to_owned(), lag.age)).collect()
 }
 
 #[test]

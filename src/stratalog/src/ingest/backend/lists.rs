@@ -127,8 +127,12 @@ pub(crate) fn cursor_state(
     name: &str,
 ) -> Result<CursorState> {
     let request = PageRequest { cursor: Some(name.to_owned()), ..PageRequest::status(id) };
+    read_status(backend, request)?.cursor.ok_or(Error::Internal("the backend has not looked up the cursor"))
+}
+
+/// Answers one request that asks for no record.
+pub(crate) fn read_status(backend: &(impl Backend + ?Sized), request: PageRequest) -> Result<Page> {
     // A service reserves memory for the total.
     let total = PageLimits { records: 1, bytes: 1 };
-    let page = answer_some(&[request], |list| backend.read_many(list, total))?.remove(0)?;
-    page.cursor.ok_or(Error::Internal("the backend has not looked up the cursor"))
+    answer_some(&[request], |list| backend.read_many(list, total))?.remove(0)
 }

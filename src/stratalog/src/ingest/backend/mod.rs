@@ -21,7 +21,7 @@ use std::time::Duration;
 pub use cache::StatusCache;
 pub(crate) use feed::CachedFeed;
 pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
-pub(crate) use lists::{answer_all, cursor_state};
+pub(crate) use lists::{answer_all, cursor_state, read_status};
 pub(crate) use local::LocalBackend;
 pub use resend::{causes_resend, error_for_client};
 
@@ -32,7 +32,7 @@ pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
-pub use crate::log::metadata::cursors::log_wide_cursor_error;
+pub use crate::log::metadata::cursors::{log_wide_cursor_error, waiting_deletion_error};
 use crate::log::stats::CompactReport;
 pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, SaveReport, Saved};
 use crate::{
@@ -297,7 +297,8 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("reading the log's clock"))
     }
 
-    /// Lists the collections with at least `min_records` records after the named cursor.
+    /// Lists the collections with at least `min_records` records after the named cursor. See [`Backlog`] for what else
+    /// counts as a record.
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>>;
 
     /// Returns, for each log offset, how long ago the collection's first unpurged record at or after it was appended.
@@ -305,6 +306,9 @@ pub trait Backend: Send + Sync {
     /// An age is measured on the clock that has stamped the record. It is zero if there is no such record, or if the clock
     /// has gone back. A record whose timestamp is unreadable dates from the Unix epoch. This must not read whole batches,
     /// and makes no request for an empty list.
+    ///
+    /// If there is no such record because of a deletion that is waiting for a consumer, the age is that of the deletion.
+    /// A log that does not know it returns a lower bound.
     fn ages(&self, records: &[(StreamId, LogOffset)]) -> Result<Vec<Duration>>;
 
     /// Lists the collections that have the named cursor and records after it, with their attributes. The cost must
@@ -326,13 +330,15 @@ pub trait Backend: Send + Sync {
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport>;
 
     /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.
+    ///
+    /// The fork inherits the source's last deleted log offset, and those of its cursors that are not log-wide.
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset>;
 
     /// Sets the next log offset of an empty collection.
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()>;
 
-    /// Sets the next log offset of each empty collection in `starts`, and returns the non-empty ones.
-    /// Unsupported by default.
+    /// Sets the next log offset of each empty collection in `starts`, and returns the non-empty ones. A deletion that is
+    /// waiting for a consumer counts as a record. Unsupported by default.
     fn continue_all(&self, _starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
         Err(self.info().unsupported("continuing many collections at once"))
     }
@@ -342,7 +348,8 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("continuing the SeqIds of another log"))
     }
 
-    /// Deletes a collection's records, cursors, attributes and name.
+    /// Deletes a collection's records, cursors, attributes and name. The same commit puts each log-wide cursor at the last
+    /// deleted record, with a new generation. If the collection is deleted already, it keeps only those that it has.
     fn delete(&self, id: StreamId) -> Result<()>;
 
     /// Deletes a collection unless it has unpurged records, and returns whether it did. A concurrent batch

@@ -1,6 +1,7 @@
 //! One attempt to consume a collection.
 
 use crate::hub::{Feed, Health, Incarnation};
+use crate::ingest::backend::CursorState;
 use crate::sync::Instant;
 use crate::{Error, StreamName, Subscription, SubscriptionState};
 
@@ -26,6 +27,11 @@ impl Member {
     pub(super) fn is_obsolete(&self, feed: &dyn Feed) -> bool {
         self.incarnation.check(feed).is_err()
             || self.subscription.as_ref().is_ok_and(Subscription::is_displaced)
+    }
+
+    /// Makes the member obsolete if its cursor, whose `state` has been read since it started, was moved by someone else.
+    pub(super) fn compare_cursor(&self, state: &CursorState) {
+        self.subscription.iter().for_each(|subscription| subscription.displace_if_moved(state));
     }
 
     /// Returns the number of consecutive attempts to subscribe that have failed, up to this one.

@@ -178,6 +178,16 @@ pub fn log_wide_cursor_error(name: &str) -> Error {
     ))
 }
 
+/// Returns the error with which a backend refuses to skip the log offsets of a stream whose deletion is waiting for a
+/// consumer. Skipping moves the stream's cursors, so the consumer would never learn of the deletion.
+#[must_use]
+pub fn waiting_deletion_error(stream: StreamId) -> Error {
+    Error::Invalid(format!(
+        "cannot set the next log offset of stream {stream}: a consumer has yet to learn of its deletion; try again \
+         once `stratalog cursors` no longer lists a cursor there"
+    ))
+}
+
 pub(crate) fn check_cursor_count(metadata: &Metadata, added: usize) -> Result<()> {
     Resource::Cursors.check(metadata.read().cursor_count() + added, MAX_CURSORS)
 }
