@@ -15,18 +15,13 @@ from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, Start, repair, restore, verify
 from .base import CollectionKey, Cursor, Retention, StreamCursor, StreamInfo, StreamStats
 from .errors import Error, PermanentError
-from .ingest import (
-    Collection,
-    CollectionProgress,
-    FailingBatch,
-    Ingest,
-    Subscription,
-    Subscriptions,
-    SubscriptionStatus,
-)
+from .feed import Feed
+from .ingest import Collection, Ingest
 from .log import Log, Stream
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
 from .rows import Changes, Row, materialize
+from .stores import Store, StoredCollection
+from .subscriptions import CollectionProgress, FailingBatch, Subscription, Subscriptions, SubscriptionStatus
 
 connect = Ingest.connect
 
@@ -39,6 +34,7 @@ __all__ = [
     "Cursor",
     "Error",
     "FailingBatch",
+    "Feed",
     "Ingest",
     "Log",
     "LogRecord",
@@ -53,6 +49,8 @@ __all__ = [
     "Row",
     "SparseVector",
     "Start",
+    "Store",
+    "StoredCollection",
     "Stream",
     "StreamCursor",
     "StreamInfo",
