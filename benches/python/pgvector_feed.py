@@ -2,7 +2,7 @@
 
     TEST_SERVER=pgvector src/postgres/cluster --one python benches/python/pgvector_feed.py
 
-Each measurement starts with an empty log and an empty table that has an HNSW index. It needs the example's packages.
+Each measurement starts with an empty log and an empty table that has an HNSW index. It needs the example's packages and pgvector's.
 """
 
 import argparse
@@ -16,7 +16,7 @@ import tempfile
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -28,6 +28,8 @@ ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "docs/examples"))
 import feed_pgvector as example  # noqa: E402
 
+# The direct writes use pgvector's binary format, which is faster than the example's arrays.
+UPSERT = example.UPSERT.replace("%b::float8[]", "%s")
 PRODUCERS = 16
 COLUMNS = ["Rows/s", "Acknowledged p50, ms", "p99", "Searchable p50, ms", "p99"]
 
@@ -42,7 +44,7 @@ def make_records(count):
 
 
 @contextmanager
-def direct(url, pool, directory, stored_at):
+def direct(url, store, directory):
     """Yield a function that writes a record in a transaction of its own, on its producer's connection."""
     with ExitStack() as stack:
         connections = [stack.enter_context(psycopg.connect(url, autocommit=True)) for _ in range(PRODUCERS)]
@@ -51,31 +53,45 @@ def direct(url, pool, directory, stored_at):
 
         def write(producer, record):
             fields = [record["embedding"], record["document"], None, example.to_json(record["metadata"])]
-            connections[producer].execute(example.UPSERT, [uuid.UUID(int=producer), record["id"], 1, *fields])
-            stored_at[record["id"]] = time.perf_counter()
+            connections[producer].execute(UPSERT, [uuid.UUID(int=producer), record["id"], 1, *fields])
+            store.stored_at[record["id"]] = time.perf_counter()
 
         yield write
 
 
 @contextmanager
-def through_log(url, pool, directory, stored_at):
+def through_log(url, store, directory):
     """Yield a function that appends a record to its producer's collection, and wait for the consumer afterwards."""
-    apply = example.apply
-
-    def timed_apply(pool, collection, records):
-        apply(pool, collection, records)
-        stored_at.update(dict.fromkeys(records.ids, time.perf_counter()))
-
-    example.apply = timed_apply
     with (
         tempfile.TemporaryDirectory(dir=directory) as path,
-        stratalog.Ingest.open(path, max_callback_threads=example.CONNECTIONS) as ingest,
-        example.subscribe(ingest, pool) as consumer,
+        stratalog.Ingest.open(path, max_callback_threads=example.WRITERS) as ingest,
+        ingest.feed(store, "pgvector") as feed,
     ):
         yield lambda producer, record: ingest.collection(f"tenant-{producer}").append([record])
         for info in ingest.collections():
-            consumer.wait_for(info.id, info.last_seq_id)
-    example.apply = apply
+            feed.wait_for(info.id, info.last_seq_id)
+
+
+class TimedStore(example.PgVector):
+    """Notes when each row is committed."""
+
+    def __init__(self, url, stored_at):
+        super().__init__(url)
+        self.stored_at = stored_at
+
+    @contextmanager
+    def open(self, collection):
+        ids = []
+        with super().open(collection) as rows:
+            write = rows.write
+
+            def note_and_write(changes, position):
+                ids.extend(row.id for row in changes.upserts)
+                write(changes, position)
+
+            rows.write = note_and_write
+            yield rows
+        self.stored_at.update(dict.fromkeys(ids, time.perf_counter()))
 
 
 def measure(writer, url, directory, records, rate):
@@ -91,13 +107,14 @@ def measure(writer, url, directory, records, rate):
             write(producer, records[n])
             acknowledged_at[id] = time.perf_counter()
 
-    with example.open_store(url) as pool, psycopg.connect(url, autocommit=True) as connection:
-        pool.wait()
+    with closing(TimedStore(url, stored_at)) as store, psycopg.connect(url, autocommit=True) as connection:
+        store.pool.wait()
+        store.positions()  # This creates the table.
         connection.execute("checkpoint")
-        with writer(url, pool, directory, stored_at) as write, ThreadPoolExecutor(PRODUCERS) as threads:
+        with writer(url, store, directory) as write, ThreadPoolExecutor(PRODUCERS) as threads:
             start = time.perf_counter()
             list(threads.map(produce, range(PRODUCERS)))
-        assert connection.execute("select count(*) from items").fetchone() == (len(records),)
+        assert connection.execute("select count(id) from items").fetchone() == (len(records),)
         connection.execute("drop table items")
 
     values = [len(records) / (max(stored_at.values()) - start)]

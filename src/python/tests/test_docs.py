@@ -25,8 +25,6 @@ EXAMPLE_ADDRESS = "127.0.0.1:50051"
 def test_markdown_examples(page: str, tmp_path: Path) -> None:
     """Run a page's code blocks as one script in an empty directory, with a service if they need one."""
     script = "\n".join(CODE_BLOCK.findall((ROOT / page).read_text()))
-    if "qdrant_client" in script:
-        pytest.importorskip("qdrant_client")
     with ExitStack() as stack:
         if EXAMPLE_ADDRESS in script:
             url = stack.enter_context(service(tmp_path / "service"))

@@ -348,17 +348,26 @@ pub(super) fn rollback_wakes_an_idle_collection(ingest: &Client) -> TestResult {
 
 pub(super) fn rollback_restarts_a_stopped_collection(ingest: &Client) -> TestResult {
     let (tx, rx) = mpsc::channel();
-    let all =
-        ingest.subscribe_all(from_cursor("c").max_batch_records(1), move |_, entries| {
-            match entries[0].log_offset {
-                LogOffset(2) => Err(PermanentError::new("no").into()),
-                offset => Ok(tx.send(offset.0)?),
-            }
-        })?;
+    let all = ingest.subscribe_all(from_cursor("c").max_batch_records(1), move |_, entries| {
+        tx.send(entries[0].log_offset.0)?;
+        match entries[0].log_offset {
+            LogOffset(2) => Err(PermanentError::new("no").into()),
+            _ => Ok(()),
+        }
+    })?;
+    let receive = || rx.recv_timeout(ingest.timeout).unwrap();
+    let wait_for_stop =
+        || wait_until("it stops", || all.status().unwrap()[0].state == SubscriptionState::Stopped);
     append(ingest, "a", 2)?;
-    wait_until("it stops", || all.status().unwrap()[0].state == SubscriptionState::Stopped);
-    ingest.collection("a").cursor("c").rollback(SeqId(0))?;
-    assert_eq!([rx.recv_timeout(ingest.timeout)?, rx.recv_timeout(ingest.timeout)?], [1, 1]);
+    assert_eq!([receive(), receive()], [1, 2]);
+    wait_for_stop();
+    let cursor = ingest.collection("a").cursor("c");
+    cursor.rollback(SeqId(0))?;
+    assert_eq!([receive(), receive()], [1, 2]);
+    wait_for_stop();
+    // This leaves the backlog as it is.
+    cursor.rollback(ingest.collection("a").cursors()?[0].seq_id)?;
+    assert_eq!(receive(), 2);
     Ok(())
 }
 
