@@ -9,6 +9,7 @@ import gzip
 import json
 import math
 import signal
+import uuid
 from contextlib import closing, suppress
 
 import numpy as np
@@ -23,15 +24,19 @@ def to_json(value):
     return json.dumps(value, allow_nan=False, default=vars)  # `vars` converts a SparseVector.
 
 
-def check_embedding(record, dimensions):
+def row_key(collection, id):
+    """Return a UUID for a row, which any store accepts as a key, and which needs no escaping in a filter."""
+    return str(uuid.uuid5(uuid.UUID(collection), id))
+
+
+def check_record(record, dimensions, allow_nan_metadata=False):
+    if record.operation == "delete":  # Only its ID counts.
+        return
     vector = record.embedding
     if vector is not None and (len(vector) != dimensions or not np.isfinite(vector).all()):
         raise stratalog.PermanentError(f"the embedding must have {dimensions} finite numbers")
-
-
-def check_metadata(record):
     try:
-        to_json(record.metadata)
+        json.dumps(record.metadata, allow_nan=allow_nan_metadata, default=vars)
     except ValueError as error:
         raise stratalog.PermanentError("the metadata must not contain NaN or infinity") from error
 

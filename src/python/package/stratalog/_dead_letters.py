@@ -13,6 +13,11 @@ _MARKER = "stratalog:cursor"
 _MAX_TEXT_CHARACTERS = 1000
 
 
+def is_letter(record: _native.LogRecord) -> bool:
+    """Return whether any feed has written the record."""
+    return record.operation == "update" and _MARKER in (record.metadata or {})
+
+
 class DeadLetters:
     """The collection that receives the letters of a feed."""
 
@@ -22,10 +27,14 @@ class DeadLetters:
         self._name = name
         self._reports = reports
 
+    def open_cursor(self) -> None:
+        """Create the cursor that keeps an unread letter from being purged, and makes it count as lag."""
+        self._log.cursor_handle(self._name, REVIEW_CURSOR).open()
+
     def append(self, collection: CollectionKey, record: _native.LogRecord, error: str) -> None:
         """Store a letter about ``record``, or log it if the log has no room."""
         # Two feeds that reject each other's letters would otherwise never run out of them.
-        if record.operation == "update" and _MARKER in (record.metadata or {}):
+        if is_letter(record):
             return
         cursor = self._reports.cursor
         name = collection.name or str(collection)
@@ -42,8 +51,7 @@ class DeadLetters:
             },
         }
         try:
-            # The cursor keeps an unread letter from being purged, and makes it count as lag.
-            self._log.cursor_handle(self._name, REVIEW_CURSOR).open()
+            self.open_cursor()  # Deleting the letters removes it.
             self._log.append(self._name, _native.Batch.from_dicts([letter]))
         except UnreachableError:
             raise

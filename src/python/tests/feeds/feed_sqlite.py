@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from feeding import check_embedding, main
+from feeding import check_record, main
 
 GUIDE = Path(__file__).parents[4] / "docs/guide/vector-database.md"
 guide = {}
@@ -16,8 +16,7 @@ class SQLite(guide["SQLite"]):
         super().__init__(Path(directory, "store.db"))
 
     def check(self, record):
-        if record.operation != "delete":
-            check_embedding(record, 384)
+        check_record(record, 384)
 
     def close(self):
         pass
