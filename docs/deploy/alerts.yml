@@ -155,6 +155,20 @@ groups:
         annotations:
           summary: PostgreSQL has only one standby. Writes stop if it fails.
 
+      - alert: StratalogTableGrowing
+        # A healthy table reaches about four times the size of its records, and does not shrink after a backlog.
+        expr: >-
+          stratalog_backend{name="table_bytes"} > ignoring (name) (5 * stratalog_log_bytes + 128e6)
+          and delta(stratalog_backend{name="table_bytes"}[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: PostgreSQL's table of batches keeps growing far beyond its records, so vacuum frees too little.
+          description: >-
+            Look for a long transaction in pg_stat_activity, a stale slot in pg_replication_slots, and a lock on the table
+            in pg_locks. The service's logs report the vacuums that fail.
+
       - alert: StratalogCertificateExpiring
         expr: stratalog_certificate_expiry_seconds - time() < 14 * 86400
         labels:

@@ -126,7 +126,7 @@ pub(crate) fn open_read_only(dir: &Path) -> Result<Log, CliError> {
 /// The limit on disk space, for the commands that write. Any of them may recover or compact the log.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct DiskLimit {
-    /// Fail rather than let the log's files exceed this size, such as 10GB; only for a directory
+    /// Refuse appends once the log's files reach this size, such as 10GB; only for a directory
     #[arg(long, value_name = "BYTES", value_parser = parse::size, allow_hyphen_values = true)]
     pub(crate) max_disk_bytes: Option<u64>,
 }

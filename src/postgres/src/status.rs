@@ -17,7 +17,7 @@ const CURSORS: &str = "
     from cursors order by collection, name";
 const TOTALS: &str = "
     select coalesce(max(newest_seq), 0), coalesce(sum(stored_bytes), 0)::bigint as bytes,
-        (select count(collection) from requests) as producers
+        (select count(collection) from requests) as producers, pg_total_relation_size('batches') as table_bytes
     from collections";
 
 pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
@@ -30,6 +30,7 @@ pub(crate) async fn collect(store: Arc<Store>) -> Result<IngestStatus> {
     let stats = pool.stats();
     let metrics = [
         ("log_bytes", get_u64(totals.row()?, "bytes")?),
+        ("table_bytes", get_u64(totals.row()?, "table_bytes")?),
         ("producers", get_u64(totals.row()?, "producers")?),
         ("timeline", stats.timeline.into()),
         ("standbys", standbys.scalar()?),

@@ -23,8 +23,6 @@ use crate::timeline::Timeline;
 const STEP_BYTES: u64 = 32 << 20;
 /// The default of `autovacuum_naptime`. Autovacuum keeps up with a handle that takes longer than this for a step.
 const AUTOVACUUM_INTERVAL: Duration = Duration::from_secs(60);
-/// A handle warns once it has left this much to the vacuum of another client. Replicas normally take turns sooner.
-const SKIP_WARNING_BYTES: u64 = 8 * STEP_BYTES;
 /// With fewer connections, a vacuum could occupy the one that an append needs.
 const MIN_CONNECTIONS: usize = 4;
 /// Frees the connection if the server never answers. A vacuum that is merely slow continues on the server.
@@ -67,14 +65,12 @@ pub(crate) struct Vacuum {
     deleted: DeletedBytes,
     /// The bytes of the steps since the last vacuum.
     dead_bytes: u64,
-    /// The bytes whose vacuums were skipped in a row, because another client had the lock.
-    skipped_bytes: u64,
     has_reported_denial: bool,
 }
 
 impl Vacuum {
     pub(crate) fn new(pool: Arc<Pool>, background: Arc<Semaphore>, deleted: DeletedBytes) -> Self {
-        Vacuum { pool, background, deleted, dead_bytes: 0, skipped_bytes: 0, has_reported_denial: false }
+        Vacuum { pool, background, deleted, dead_bytes: 0, has_reported_denial: false }
     }
 
     /// Runs until the handle's runtime is closed.
@@ -138,28 +134,11 @@ impl Vacuum {
             self.report_denial(&name);
         } else if self.dead_bytes < table.min_dead_bytes() {
             return Ok(());
-        } else if table.is_being_vacuumed {
-            self.count_skip(&name);
-        } else {
-            self.skipped_bytes = 0;
+        } else if !table.is_being_vacuumed {
             session.vacuum(&format!("vacuum ({}) {name}", table.options())).await?;
         }
         self.dead_bytes = 0;
         Ok(())
-    }
-
-    fn count_skip(&mut self, table: &str) {
-        let has_warned = self.skipped_bytes >= SKIP_WARNING_BYTES;
-        self.skipped_bytes = self.skipped_bytes.saturating_add(self.dead_bytes);
-        if !has_warned && self.skipped_bytes >= SKIP_WARNING_BYTES {
-            tracing::warn!(
-                "{}: {} MiB were deleted from {table} while other clients had the lock that a vacuum needs, so the \
-                 database may grow; look in pg_locks for a slow vacuum or another command that holds a \
-                 ShareUpdateExclusiveLock on that table",
-                self.pool.config.address.redacted,
-                self.skipped_bytes >> 20
-            );
-        }
     }
 
     fn report_denial(&mut self, table: &str) {

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from stratalog import Ingest
-from stratalog.errors import DiskLimitError, OutOfRangeError, PurgedError, RetryError
+from stratalog.errors import DiskLimitError, InvalidArgumentError, OutOfRangeError, PurgedError, RetryError
 
 from .conftest import TIMEOUT, wait_until
 
@@ -50,3 +50,21 @@ def test_consumers_skip_and_count_purged_records(tmp_path: Path, caplog: pytest.
             assert every.skipped_records == 3
         assert asyncio.run(follow()) == (["d"], 3)
     assert caplog.text.count('skipped 3 purged records of stream "notes"') == 3
+
+
+def test_follow_makes_room_in_a_full_log(tmp_path: Path) -> None:
+    async def drain() -> None:
+        async with notes.follow("sink", notes.stats().last_seq_id, purge=True) as batches:
+            async for records in batches:
+                batches.acknowledge(records)
+
+    batch = [{"id": "a", "document": "x" * 500_000}]
+    with Ingest.open(tmp_path, max_disk_bytes=LIMIT) as ingest:
+        notes = ingest.collection("notes")
+        with pytest.raises(InvalidArgumentError, match="purge"):
+            notes.follow("sink", advance_cursor=False, purge=True)
+        with pytest.raises(DiskLimitError):
+            for _ in range(40):
+                notes.append(batch)
+        asyncio.run(drain())
+        assert not notes.stats().log_offsets

@@ -148,6 +148,22 @@ tests:
           - {labels: '{alertname="StratalogCertificateExpiring"}', value: 1}
           - {labels: '{alertname="StratalogMessagesDropped"}', value: 1}
 
+  # Only one table keeps growing beside few records. The others are left from a backlog, or hold one.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="stratalog"}', values: 1+0x20}
+      - {series: 'stratalog_backend{instance="growing", name="table_bytes"}', values: 150000000+1000000x20}
+      - {series: 'stratalog_log_bytes{instance="growing"}', values: 0+0x20}
+      - {series: 'stratalog_backend{instance="drained", name="table_bytes"}', values: 900000000+0x20}
+      - {series: 'stratalog_log_bytes{instance="drained"}', values: 0+0x20}
+      - {series: 'stratalog_backend{instance="backlog", name="table_bytes"}', values: 900000000+2000000x20}
+      - {series: 'stratalog_log_bytes{instance="backlog"}', values: 400000000+1000000x20}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="StratalogTableGrowing", instance="growing"}', value: 1}
+
   # The last pod disappears.
   - interval: 1m
     input_series:

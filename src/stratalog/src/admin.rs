@@ -143,6 +143,9 @@ impl Admin<'_> {
         set("stratalog_producers", "Producers tracked for deduplication", stats.producers);
         set("stratalog_queued_bytes", "Size of the batches waiting to be committed", stats.queued_bytes);
         set("stratalog_volume_full", "Whether the volume has no space for another segment", is_full.into());
+        if let Some(bytes) = usage.bytes_over_limit {
+            set("stratalog_bytes_over_limit", "Amount by which the log exceeds max_disk_bytes", bytes);
+        }
         if let Some(volume) = usage.volume {
             set("stratalog_volume_bytes", "Size of the volume", volume.total_bytes);
             set("stratalog_volume_available_bytes", "Free space on the volume", volume.available_bytes);

@@ -8,6 +8,9 @@ use crate::source::Source;
 /// The number of streams that programs write to.
 pub(crate) const STREAMS: u64 = 4;
 
+/// The size of a record that nearly fills the largest batch of a session with a limit on disk space.
+pub(crate) const LARGEST_RECORD: u32 = (2 << 20) - 1_000;
+
 /// A sequence of sessions on one log.
 #[derive(Debug, Clone)]
 pub struct Program {
@@ -48,7 +51,7 @@ pub struct Session {
     pub past_cursors: Limits,
     /// The size of the disk when the log is opened, until [`Op::FreeSpace`].
     pub capacity: Option<u64>,
-    /// Whether `max_disk_bytes` leaves about that much space instead, for the whole session.
+    /// Whether `max_disk_bytes` limits the log instead, for the whole session.
     pub has_disk_limit: bool,
     /// The operations to run.
     pub ops: Vec<Op>,
@@ -201,6 +204,8 @@ pub enum Op {
     Follow,
     /// Pulls new records from the hub.
     Pull { stream: u64 },
+    /// Deletes every stream, and then appends the largest batch that `max_disk_bytes` allows.
+    Drain,
     /// Ends a disk-full fault.
     FreeSpace,
     /// Skips `gap` SeqIds.
@@ -301,6 +306,10 @@ impl Program {
             }
             let count = 20 + source.below(40);
             session.ops = (0..count).map(|_| Op::generate_retention(source, &mut streams)).collect();
+            if session.has_disk_limit {
+                session.ops.iter_mut().for_each(Op::enlarge);
+                session.ops.insert(1 + source.below(count) as usize, Op::Drain);
+            }
             session
         });
         let mut program = Program { disk_seed, ingest: false, sessions: sessions.collect() };
@@ -524,6 +533,13 @@ impl Op {
             42 => Op::Seek { ago: source.below(40) },
             43 => Op::Follow,
             _ => Op::generate(source),
+        }
+    }
+
+    /// Makes the larger appends so large that a few of them reach the limit on disk space.
+    fn enlarge(&mut self) {
+        if let Op::Append { len: len @ 3_000.., .. } | Op::Submit { len: len @ 3_000.., .. } = self {
+            *len = LARGEST_RECORD.min(*len * 200);
         }
     }
 

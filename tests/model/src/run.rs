@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::storage::{SimulatedStorage, Storage, Survives};
+use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
 use stratalog::{CompactOptions, Durability, Error, Maintenance, Options, ReadMode, check};
 
 use crate::concurrent::{self, ConcurrentHistory};
@@ -45,7 +45,7 @@ impl Stats {
 
 const DISK_LIMIT: u64 = 16 << 20;
 
-/// A quarantined file that uses up most of [`DISK_LIMIT`], so that short programs reach it.
+/// A quarantined file that takes as much of [`DISK_LIMIT`] as such files can, so that short programs reach the limit.
 const BALLAST: &str = "00000000000000000000-0.aside";
 
 /// Wraps the simulated disk before the log uses it. Tests of the checker use this to inject defects.
@@ -204,17 +204,16 @@ impl Run<'_> {
     }
 
     fn limit_space(&self, session: &Session) -> std::io::Result<()> {
-        let Some(capacity) = session.capacity.filter(|_| session.has_disk_limit) else {
+        if !session.has_disk_limit {
             self.storage.set_capacity(session.capacity);
             return Ok(());
-        };
+        }
         if self.session == 0 {
             // A directory that has only the ballast would not be taken for a log.
             let log =
                 Options::new().maintenance(Maintenance::Caller).open_storage(passthrough(&self.storage));
             log?.checkpoint()?;
-            // The reserve file and the headroom take the extra space.
-            self.storage.create(BALLAST, DISK_LIMIT - capacity - (768 << 10))?.sync()?;
+            self.storage.create(BALLAST, DISK_LIMIT / 4 * 3)?.sync()?;
             self.storage.sync_directory()?;
         }
         // Only a disk with a size reports how much of it is used.
@@ -222,12 +221,24 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Checks that the files which a purge can free stay within what the ballast leaves, plus the copy of one batch.
     fn check_disk_limit(&self, session: &Session) -> Result<(), Violation> {
         let space = session.has_disk_limit.then(|| self.storage.space()).flatten();
-        match space.map_or(0, |space| space.total_bytes - space.available_bytes) {
-            ..=DISK_LIMIT => Ok(()),
-            used => Err(Violation::new("P9", "files within max_disk_bytes", format!("{used} bytes"))),
+        if space.is_none_or(|space| space.total_bytes - space.available_bytes <= DISK_LIMIT) {
+            return Ok(());
         }
+        // Calls to the disk itself would use up its faults.
+        let image = self.storage.after_kill();
+        let is_lasting = |name: &str| {
+            name.ends_with(".aside") || name.starts_with("stratalog.") || name.starts_with("checkpoint")
+        };
+        let files = image.list().into_iter().flatten().filter(|file| !is_lasting(&file.name));
+        let bytes: u64 =
+            files.filter_map(|file| image.open(&file.name, Access::Read).ok()?.size().ok()).sum();
+        if bytes > DISK_LIMIT / 4 + DISK_LIMIT / 8 {
+            return Err(Violation::new("P9", "records within max_disk_bytes", format!("{bytes} bytes")));
+        }
+        Ok(())
     }
 
     fn inject_faults(&self, faults: &Faults) {

@@ -22,7 +22,9 @@ pub mod unprivileged;
 pub mod wrapped;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io;
+use std::io::Write as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -70,22 +72,44 @@ pub fn thinned<I: IntoIterator>(cases: I, stride: usize) -> impl Iterator<Item =
 /// timeout for mutation tests.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Polls until `condition` holds. Panics after [`TIMEOUT`].
+/// Fails the test because a wait has timed out.
+///
+/// The library catches the panics of callbacks and of its own threads, and a test need not join the threads that it starts.
+/// There, only the end of the process is sure to be noticed.
+#[track_caller]
+pub fn time_out(description: impl Display) -> ! {
+    // The test harness names a thread after its test.
+    let is_test = |name: &str| !name.starts_with("stratalog") && !name.starts_with("tokio");
+    if thread::current().name().is_some_and(is_test) && !stratalog::internal::in_callback() {
+        panic!("timed out {description}");
+    }
+    // Unlike `eprintln`, this is not captured. The runner of the mutants looks for the first words.
+    let location = std::panic::Location::caller();
+    let _ = writeln!(std::io::stderr(), "\ntest result: FAILED. {location}: timed out {description}");
+    std::process::exit(101)
+}
+
+/// Polls until `condition` holds. [Fails the test](time_out) after [`TIMEOUT`].
 #[track_caller]
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
+        if Instant::now() >= deadline {
+            time_out(format_args!("waiting until {description}"));
+        }
         thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// Runs `task` on another thread and returns its result. Panics after [`TIMEOUT`].
+/// Runs `task` on another thread and returns its result. [Fails the test](time_out) after [`TIMEOUT`].
 #[track_caller]
 pub fn with_timeout<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> T {
     let (tx, rx) = mpsc::channel();
     thread::spawn(move || tx.send(task()));
-    rx.recv_timeout(TIMEOUT).unwrap()
+    match rx.recv_timeout(TIMEOUT) {
+        Err(mpsc::RecvTimeoutError::Timeout) => time_out("waiting for a task"),
+        result => result.unwrap(),
+    }
 }
 
 /// Spawns a thread that runs `task` on a clone of `handle`.

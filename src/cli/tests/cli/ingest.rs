@@ -403,5 +403,7 @@ fn load_stops_at_the_limit_on_disk_space_and_continues_under_a_higher_one() {
         assert!(segments() > 20, "{command} has left {} segments", segments());
     }
     load("32MiB").success();
+    let stat = |limit| run(&format!("stat --dir {dir} --max-disk-bytes {limit}")).text();
+    assert!(stat("16MiB").contains("exceeded by") && stat("32MiB").contains("not exceeded"));
     assert_eq!(run(&format!("cat --dir {dir} --fields id")).text().lines().count(), 32);
 }

@@ -253,21 +253,15 @@ fn failures_are_reported_and_back_off() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn lock_that_another_client_keeps_is_reported_once() {
+fn table_grows_visibly_while_another_client_keeps_the_lock() {
     let table = Table::create(&direct_address());
     let log = table.connect(&direct_address());
     let lock = format!("lock {}.batches in share update exclusive mode", table.schema);
     let holder = Transaction::begin_at(&direct_address(), &lock);
     churn(&log, STEP_MIB);
     table.assert_no_more_vacuums(0);
-    assert_eq!(messages(&table.schema), [""; 0]);
-
-    (0..8).for_each(|_| churn(&log, STEP_MIB));
-    wait_until("the handle warns", || !messages(&table.schema).is_empty());
-    churn(&log, STEP_MIB);
-    table.assert_no_more_vacuums(0);
-    let messages = messages(&table.schema);
-    assert!(matches!(&messages[..], [line] if line.contains("pg_locks")), "{messages:?}");
+    let metrics = std::collections::HashMap::<_, _>::from_iter(log.status().unwrap().metrics);
+    assert!(metrics["log_bytes"] == 0.0 && metrics["table_bytes"] >= (STEP_MIB << 20) as f64, "{metrics:?}");
 
     holder.commit();
     churn(&log, STEP_MIB);

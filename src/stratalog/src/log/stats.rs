@@ -106,6 +106,8 @@ pub struct DiskUsage {
     pub other_bytes: u64,
     /// The size and free space of the volume, if the storage reports them.
     pub volume: Option<Space>,
+    /// By how much the files exceed [`max_disk_bytes`](crate::Options::max_disk_bytes), if that is set.
+    pub bytes_over_limit: Option<u64>,
 }
 
 /// Implements [`Admin::disk_usage`](crate::Admin::disk_usage).
@@ -115,6 +117,7 @@ pub(crate) fn disk_usage(store: &SegmentStore) -> Result<DiskUsage> {
     let pinned_bytes = storage.os_directory().map_or(0, storage::pinned_bytes);
     let mut usage =
         DiskUsage { log_bytes: pinned_bytes, pinned_bytes, volume: storage.space(), ..DiskUsage::default() };
+    usage.bytes_over_limit = store.reserve.bytes_over_quota();
     let ends: BTreeMap<_, _> =
         segments.iter().filter_map(|segment| Some((segment.base(), segment.end()?.position))).collect();
     for file in listing::list_files(storage)?.iter().filter(|file| file.is_file && file.name != names::LOCK) {

@@ -192,7 +192,9 @@ impl Client {
             if condition(status.as_ref()) {
                 return Ok(());
             }
-            assert!(Instant::now() < deadline, "timed out with status {status:?}");
+            if Instant::now() >= deadline {
+                crate::time_out(format_args!("with status {status:?}"));
+            }
             thread::sleep(Duration::from_millis(1));
         }
     }

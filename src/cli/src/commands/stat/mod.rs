@@ -15,9 +15,9 @@ use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity, table};
 use crate::output::{self, Output};
-use crate::progress;
 use crate::reader::{RecordReader, Start};
 use crate::target::ReportArgs;
+use crate::{parse, progress};
 use directory::DirectoryReport;
 
 /// Show a log's collections, segments, disk usage and checkpoint.
@@ -35,6 +35,9 @@ pub(crate) struct Args {
     /// List each segment, with its live and dead bytes and the collection that pins it
     #[arg(long)]
     segments: bool,
+    /// Show whether a directory exceeds this limit, which the log does not store. A service reports its own
+    #[arg(long, value_name = "BYTES", value_parser = parse::size, allow_hyphen_values = true)]
+    max_disk_bytes: Option<u64>,
 }
 
 struct Report<'a> {
@@ -51,6 +54,8 @@ struct Report<'a> {
     sizes: BTreeMap<StreamId, u64>,
     /// The number of readable records in each collection, if a repair may have removed some.
     readable: BTreeMap<StreamId, u64>,
+    /// By how much the files exceed the limit on disk space, if that is known.
+    bytes_over_limit: Option<u64>,
 }
 
 /// A cursor whose unconsumed records were purged by retention.
@@ -68,6 +73,9 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     if args.segments {
         args.log.target().require_directory("--segments")?;
     }
+    if args.max_disk_bytes.is_some() {
+        args.log.target().require_directory("--max-disk-bytes")?;
+    }
     let report = Report::read(args, &args.log.target().open_confirmed()?)?;
     out.result(args.log.json, &report)?;
     Ok(Exit::Success)
@@ -84,8 +92,17 @@ impl<'a> Report<'a> {
         let may_have_gaps = args.collections && status.copy_of.is_some();
         let names = Names::of(&collections);
         let lags = log.admin().lags(&status.cursors, &collections)?;
+        let bytes_over_limit = match log.log().zip(args.max_disk_bytes) {
+            Some((local, limit)) => Some(local.admin().disk_usage()?.log_bytes.saturating_sub(limit)),
+            None => status
+                .metrics
+                .iter()
+                .find(|(name, _)| name == "bytes_over_limit")
+                .map(|(_, bytes)| *bytes as u64),
+        };
         Ok(Report {
             args,
+            bytes_over_limit,
             readable: if may_have_gaps { count_readable(log, &collections)? } else { BTreeMap::new() },
             location: target.describe(log),
             oldest_backlog: OldestBacklog::of(&lags, &names),
@@ -150,6 +167,9 @@ impl Serialize for Report<'_> {
         if let Some(version) = &status.service_version {
             object["service_version"] = version.as_str().into();
         }
+        if let Some(bytes) = self.bytes_over_limit {
+            object["bytes_over_limit"] = bytes.into();
+        }
         object["oldest_backlog"] = json!(self.oldest_backlog);
         object["log_wide_cursors"] = json!(self.log_wide_cursors);
         object["overrun_cursors"] = json!(self.overrun_cursors());
@@ -196,6 +216,11 @@ impl fmt::Display for Report<'_> {
         row(f, "cursors", count(status.cursors.len() as u64))?;
         for cursor in &self.log_wide_cursors {
             row(f, "log-wide", cursor.to_string())?;
+        }
+        match self.bytes_over_limit {
+            None => {}
+            Some(0) => row(f, "disk limit", "not exceeded")?,
+            Some(excess) => row(f, "disk limit", format!("exceeded by {}", bytes(excess)))?,
         }
         let overrun = self.overrun_cursors();
         if let Some(first) = overrun.first() {
