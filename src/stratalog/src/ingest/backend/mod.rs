@@ -54,8 +54,8 @@ pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
 /// compacted records again if its system database is restored.
 pub const CHROMA_RETENTION_CURSOR: &str = "stratalog.chroma.retention";
 
-/// The attribute of [`StreamId::ALL`] in which a migration records the last SeqId of its source, in decimal.
-pub const MIGRATED_SEQ_ID: &str = "stratalog.local.migrated-seq-id";
+/// The stream and key of the attribute in which a migration records the last SeqId of its source, in decimal.
+pub const MIGRATED_SEQ_ID: (StreamId, &str) = (INCOMPLETE.0, "stratalog.local.migrated-seq-id");
 
 /// The state of a collection, which a failover may undo. See [`Backend::peek`].
 #[derive(Debug, Clone)]
