@@ -124,6 +124,8 @@ pub struct IngestStatus {
     pub copy_of: Option<(String, SeqId)>,
     /// The version of the log service, if the log is behind one.
     pub service_version: Option<String>,
+    /// By how much a log directory exceeds its [`max_disk_bytes`](crate::Options::max_disk_bytes), if that is set.
+    pub bytes_over_limit: Option<u64>,
     /// Backend-specific metrics, as names and values.
     #[doc(hidden)]
     pub metrics: Vec<(String, f64)>,

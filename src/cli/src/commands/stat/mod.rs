@@ -94,11 +94,7 @@ impl<'a> Report<'a> {
         let lags = log.admin().lags(&status.cursors, &collections)?;
         let bytes_over_limit = match log.log().zip(args.max_disk_bytes) {
             Some((local, limit)) => Some(local.admin().disk_usage()?.log_bytes.saturating_sub(limit)),
-            None => status
-                .metrics
-                .iter()
-                .find(|(name, _)| name == "bytes_over_limit")
-                .map(|(_, bytes)| *bytes as u64),
+            None => status.bytes_over_limit,
         };
         Ok(Report {
             args,
