@@ -159,7 +159,7 @@ groups:
         # A healthy table reaches about four times the size of its records, and does not shrink after a backlog.
         expr: >-
           stratalog_backend{name="table_bytes"} > ignoring (name) (5 * stratalog_log_bytes + 128e6)
-          and delta(stratalog_backend{name="table_bytes"}[10m]) > 0
+          and ignoring (name) delta(stratalog_backend{name="table_bytes"}[10m]) > 0
         for: 15m
         labels:
           severity: warning
