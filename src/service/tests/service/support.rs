@@ -99,8 +99,9 @@ impl TestLog {
             let tables = ["metadata", "collections", "spans", "batches", "cursors", "attributes", "requests"];
             let copy =
                 |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
-            // Replicas may be using the target.
-            let lock = format!("lock {};", tables.map(|table| format!("{to}.{table}")).join(", "));
+            // Replicas may be using the target, and lock its tables in another order. They must be the ones to give way.
+            let names = tables.map(|table| format!("{to}.{table}")).join(", ");
+            let lock = format!("set deadlock_timeout = '1h'; lock {names};");
             psql(&(lock + &tables.map(copy).concat()))
         } else {
             if target.directory().exists() {
