@@ -32,7 +32,7 @@ class DeadLetters:
         self._log.cursor_handle(self._name, REVIEW_CURSOR).open()
 
     def append(self, collection: CollectionKey, record: _native.LogRecord, error: str) -> None:
-        """Store a letter about ``record``, or log it if the log has no room."""
+        """Store a letter about ``record``, or log it if the log refuses it."""
         # Two feeds that reject each other's letters would otherwise never run out of them.
         if is_letter(record):
             return

@@ -1,7 +1,8 @@
 """The quick cases of ``stores.py``."""
 
+import sqlite3
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -32,3 +33,11 @@ def test_store_of_the_guide_is_right_after_a_random_mix(sqlite: Pipeline) -> Non
 def test_store_without_positions_is_wrong_after_a_random_mix(sqlite: Pipeline) -> None:
     sqlite.run_random_mix(0, 3, "--forget-positions")
     assert sqlite.rows() != sqlite.model
+
+
+def test_store_of_the_guide_is_filled_again_after_its_table_is_dropped(sqlite: Pipeline) -> None:
+    sqlite.run_random_mix(0, 1)
+    with closing(sqlite3.connect(Path(sqlite.store, "store.db"))) as database:
+        database.execute("drop table items")
+    sqlite.drain()
+    assert sqlite.model and sqlite.rows() == sqlite.model

@@ -131,7 +131,8 @@ impl CollectionCursor {
     /// # Errors
     /// Returns [`TimedOut`](Error::TimedOut) if the timeout expires first, which an outage can delay by a few seconds.
     /// Returns [`Diverged`](Error::Diverged) if `seq_id` is not in the log, and [`Deleted`](Error::Deleted) if the record
-    /// has been deleted with its collection. Also fails if the collection has never had a record.
+    /// has been deleted with its collection, unless a successor of that collection has purged records since. Also fails if
+    /// the collection has never had a record.
     ///
     /// # Examples
     ///
