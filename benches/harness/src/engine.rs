@@ -40,7 +40,7 @@ impl EngineInfo {
                 workload,
                 Workload::Pipelined
                     | Workload::OpenLoop { .. }
-                    | Workload::ColdStreamRead
+                    | Workload::ColdStreamRead { .. }
                     | Workload::Queue { .. }
                     | Workload::RecycledRecovery(_)
             )

@@ -41,6 +41,11 @@ pub(crate) fn name(mebibytes: u64, cache: Cache) -> String {
     format!("recovery-{mebibytes}-mib{}", cache.suffix())
 }
 
+/// Returns a random amount to append before the crash of a log of `capacity_bytes`. All engines get the same in a round.
+pub(crate) fn session_bytes(round: usize, capacity_bytes: u64) -> u64 {
+    fastrand::Rng::with_seed(round as u64).u64(..MAX_SESSION_BYTES.min(capacity_bytes / 2))
+}
+
 /// A log of about a given size.
 ///
 /// Filling a large log takes far longer than recovering it, so it is reused while it is at most a fifth too large. Its records are
@@ -77,7 +82,7 @@ impl<'a> CrashedLog<'a> {
         round: usize,
         cache: Cache,
     ) -> Result<Measurement> {
-        self.append_and_crash(round as u64)?;
+        self.append_and_crash(round)?;
         if cache == Cache::Cold {
             evict(self.dir.path())?;
         }
@@ -94,11 +99,10 @@ impl<'a> CrashedLog<'a> {
         (self.info.open)(self.dir.path(), self.config)
     }
 
-    /// The `seed` chooses how much is appended, so that all engines get the same amount in a round.
-    fn append_and_crash(&mut self, seed: u64) -> Result<()> {
+    fn append_and_crash(&mut self, round: usize) -> Result<()> {
         let Config { capacity_bytes, record_bytes, .. } = self.config;
         let records = capacity_bytes as usize / record_bytes;
-        let session_bytes = fastrand::Rng::with_seed(seed).u64(..MAX_SESSION_BYTES.min(capacity_bytes / 2));
+        let session_bytes = session_bytes(round, capacity_bytes);
         let session_records = session_bytes as usize / record_bytes;
         let stored: usize = self.appended.iter().map(Range::len).sum();
         if stored + session_records > records + records / 5 {

@@ -14,7 +14,7 @@ const LEGEND: &str = "Values are medians over the rounds. Rates count records or
     The rounds of a control also count for stratalog, and an interval spans those of both.\n\
     Consumed is the share of the records that the consumer had received when the producers stopped.\n\
     Delivery is the time in microseconds from the start of a submit until the consumer has the whole batch.\n\
-    Any peers that recycle, and their control, are compared with stratalog-recycling.";
+    If stratalog-recycling has run, its control, baseline and the peers that recycle are compared with it.";
 
 pub(crate) fn text(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if let Some(machine) = &report.machine {

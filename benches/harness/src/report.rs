@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::baseline::OVERWRITE;
 use crate::log::{CONTROL, RECYCLING, RECYCLING_CONTROL, STRATALOG};
 use crate::{Machine, chart, render};
 
@@ -214,11 +215,15 @@ impl EngineStats {
 
         let (own_rates, other_rates): (Vec<_>, Vec<_>) =
             samples.filter(|sample| sample.metric == Metric::Rate).partition(|sample| sample.engine == name);
+        // The baseline that overwrites belongs beside the engines that do, if those were measured.
+        let has_recycling = other_rates.iter().any(|sample| sample.engine == RECYCLING.name);
+        let reference =
+            if name == OVERWRITE.name && has_recycling { RECYCLING.name } else { reference(name) };
         let ratio_to =
             |other: &Sample| Some(other.value / own_rates.iter().find(|own| own.round == other.round)?.value);
         let series: Vec<Vec<f64>> = group_by(other_rates, |sample| &sample.engine)
             .into_iter()
-            .filter(|(engine, _)| name != STRATALOG.name && original(engine) == reference(name))
+            .filter(|(engine, _)| name != STRATALOG.name && original(engine) == reference)
             .map(|(_, rates)| rates.into_iter().filter_map(ratio_to).collect())
             .collect();
         Self { name: name.to_owned(), metrics, ratio: Ratio::pooled(&series) }
@@ -371,6 +376,21 @@ mod tests {
         let best = |log| report.workloads[0].best_peer(log).map(|(name, ratio)| (name, ratio.median));
         assert_eq!(best("stratalog"), Some(("sqlite-grouped", 2.0)));
         assert_eq!(best("stratalog-recycling"), Some(("okaywal-recycling", 1.5)));
+    }
+
+    #[test]
+    fn each_baseline_is_compared_with_the_log_that_writes_as_it_does() {
+        let samples = samples(&[
+            ("baseline", Metric::Rate, &[10.0]),
+            ("baseline-new-blocks", Metric::Rate, &[2.0]),
+            ("stratalog", Metric::Rate, &[4.0]),
+            ("stratalog-recycling", Metric::Rate, &[8.0]),
+        ]);
+        let ratios = |samples| {
+            let engines = &Report::new(None, samples).workloads[0].engines;
+            [0, 1].map(|index| engines[index].ratio.as_ref().unwrap().median)
+        };
+        assert_eq!((ratios(&samples), ratios(&samples[..3])), ([0.8, 2.0], [0.4, 2.0]));
     }
 
     /// The expected ranks are those in tables of the sign test.

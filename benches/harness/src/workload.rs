@@ -64,7 +64,10 @@ pub enum Workload {
     ColdReplay,
     /// Reads one of 400 streams that took turns to append a record, after their files were evicted from the page
     /// cache.
-    ColdStreamRead,
+    ColdStreamRead {
+        /// Whether the time includes opening the engine, which may read what the other form has to read later.
+        includes_open: bool,
+    },
     /// Opens the engine after a clean shutdown.
     Open,
     /// Opens the engine and makes one durable append, after it crashed at a random point between its checkpoints. This is
@@ -75,7 +78,8 @@ pub enum Workload {
         /// Crashes the engine.
         crash: CrashFn,
     },
-    /// Opens the engine and makes one append, after the given function has filled it with buffered appends and crashed it.
+    /// Opens the engine and makes one append, after the given function has filled it with a random amount of buffered appends
+    /// and crashed it.
     BufferedRecovery(CrashFn),
     /// Like [`Recovery`](Self::Recovery), but the given function crashes an ingest queue whose consumer purges. The active
     /// segment is then a recycled file with stale records, unless the engine turns recycling off.
@@ -162,7 +166,8 @@ impl fmt::Display for Workload {
             Self::SequentialRead => "sequential-read",
             Self::RandomRead => "random-read",
             Self::ColdReplay => "cold-replay",
-            Self::ColdStreamRead => "cold-stream-read",
+            Self::ColdStreamRead { includes_open: false } => "cold-stream-read",
+            Self::ColdStreamRead { includes_open: true } => "cold-open-and-stream-read",
             Self::Open => "open",
             Self::Recovery { mebibytes, .. } => return f.write_str(&recovery::name(*mebibytes, Cache::Warm)),
             Self::BufferedRecovery(_) => "recovery-buffered",

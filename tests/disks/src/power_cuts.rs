@@ -11,13 +11,16 @@ use crate::device::Device;
 use crate::image::{ImageChecker, Totals};
 use crate::recording::Recording;
 use crate::system::{FileSystem, LoopDevice, Mount, TIMEOUT, poll_until};
-use crate::workload::WorkloadOptions;
+use crate::workload::{Mode, WorkloadOptions};
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct PowerCuts {
     /// File system to test
     #[arg(long, value_enum, default_value = "ext4")]
     pub(crate) fs: FileSystem,
+    /// Options of the log
+    #[arg(long, value_enum, default_value = "durable")]
+    mode: Mode,
     /// Total number of disk images to check
     #[arg(long, default_value_t = 100, value_parser = crate::positive::<usize>())]
     images: usize,
@@ -91,11 +94,12 @@ fn print_summary(options: &PowerCuts, totals: &Totals, elapsed: Duration, check_
     totals.examples.iter().for_each(|example| println!("  {example}"));
     let Totals { images, lossy, corrupt, unusable, torn, rewritten, records, acknowledged, .. } = totals;
     println!(
-        "power-cuts {}{} seed {}: {images} images, {lossy} with losses, {corrupt} corrupt, \
+        "power-cuts {} {:?}{} seed {}: {images} images, {lossy} with losses, {corrupt} corrupt, \
          {unusable} with an unrecoverable file system; {torn} with a torn tail, \
          {rewritten} with rewritten records; {acknowledged} acknowledged batches checked, \
          {records} records read; {:.1} images/s, {:.0} s",
         options.fs.name(),
+        options.mode,
         if options.without_sync { " without sync" } else { "" },
         options.seed,
         *images as f64 / check_time.as_secs_f64(),
@@ -112,7 +116,8 @@ fn record(options: &PowerCuts, seed: u64, work_dir: &Path) -> Result<Recording> 
     let mounted = Mount::new(disk.path(), &work_dir.join("disk"), options.fs.name(), "defaults")?;
     let mut rng = derive_rng(seed, 2);
     // Without syncs the workload writes much faster, so shorten it.
-    let max_millis = if options.without_sync { options.millis / 4 } else { options.millis };
+    let is_fast = options.without_sync || options.mode == Mode::Buffered;
+    let max_millis = if is_fast { options.millis / 4 } else { options.millis };
     for session in 1..=options.sessions {
         let close = rng.bool();
         let millis = rng.u64(max_millis / 4..=max_millis);
@@ -123,6 +128,7 @@ fn record(options: &PowerCuts, seed: u64, work_dir: &Path) -> Result<Recording> 
             seed: rng.u64(..),
             producers: rng.u64(1..=4),
             millis: if close { millis } else { UNTIL_STOPPED_MILLIS },
+            mode: options.mode,
             close,
             without_sync: options.without_sync,
             ..WorkloadOptions::default()

@@ -1,7 +1,7 @@
 //! The workload: several producers, a tailing reader, and a thread that advances cursors, purges and writes
 //! checkpoints. Requests and acknowledgements are logged to a [history](crate::history).
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stratalog::storage::DiskStorage;
-use stratalog::{Appended, Error, Log, Options, SeqId, StreamId};
+use stratalog::{Appended, Durability, Error, Log, Options, SeqId, StreamId};
 use testkit::wrapped::WrappedStorage;
 
 use crate::derive_rng;
@@ -25,6 +25,30 @@ pub(crate) const CURSOR: &str = "reader";
 
 /// Set when the parent process requests a graceful shutdown.
 pub(crate) static STOP_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// The options of the log under test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+pub(crate) enum Mode {
+    /// Each append waits for its sync
+    Durable,
+    /// The same under a limit on disk space, which trims sealed segments before their files are recycled
+    Limited,
+    /// Appends do not wait for a sync, and the segments are large enough for early writeback
+    Buffered,
+}
+
+impl Mode {
+    fn apply(self, options: Options) -> Options {
+        match self {
+            Mode::Durable => options,
+            Mode::Limited => options.max_disk_bytes(16 << 20),
+            Mode::Buffered => options
+                .durability(Durability::Buffered(None))
+                .segment_bytes(16 << 20)
+                .checkpoint_bytes(8 << 20),
+        }
+    }
+}
 
 /// The configuration of a workload, passed to the child process as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -40,6 +64,7 @@ pub(crate) struct WorkloadOptions {
     /// The maximum number of batches per producer.
     pub(crate) batches: u64,
     pub(crate) segment_bytes: u64,
+    pub(crate) mode: Mode,
     /// The maximum distance, in SeqIds, between a cursor's new position and the end of the log.
     pub(crate) max_cursor_lag: u64,
     /// Whether to close the log at the end.
@@ -59,6 +84,7 @@ impl Default for WorkloadOptions {
             millis: 1000,
             batches: u64::MAX,
             segment_bytes: 1 << 20,
+            mode: Mode::Durable,
             max_cursor_lag: 400,
             close: false,
             without_sync: false,
@@ -79,6 +105,8 @@ struct Workload {
     poisoned: AtomicBool,
     /// Batches whose append failed.
     failed_batches: Mutex<HashSet<BatchId>>,
+    /// The acknowledgements of a buffered log that may not be durable yet, each with a SeqId that covers it.
+    unsynced: Mutex<VecDeque<(SeqId, Message)>>,
 }
 
 /// Runs the workload. I/O errors from the log are recorded in the history, while violations are returned.
@@ -96,6 +124,7 @@ pub(crate) fn run(options: WorkloadOptions) -> Result<()> {
         stop: AtomicBool::new(false),
         poisoned: AtomicBool::new(false),
         failed_batches: Mutex::default(),
+        unsynced: Mutex::default(),
     });
     let mut threads = Vec::new();
     // An injected `mmap` failure may prevent a thread from starting. The remaining threads are sufficient.
@@ -126,6 +155,7 @@ pub(crate) fn run(options: WorkloadOptions) -> Result<()> {
     }
     result?;
     workload.check_failure_handling()?;
+    workload.acknowledge_durable()?;
     if workload.options.close {
         match workload.log.close() {
             Ok(()) => workload.history.write(&Message::Closed)?,
@@ -137,7 +167,7 @@ pub(crate) fn run(options: WorkloadOptions) -> Result<()> {
 
 fn open(options: &WorkloadOptions) -> stratalog::Result<Log> {
     let storage = DiskStorage::create(&options.dir)?;
-    let log_options = self::options(options.segment_bytes);
+    let log_options = options.mode.apply(self::options(options.segment_bytes));
     if options.without_sync {
         log_options.open_storage(Arc::new(WrappedStorage::new(Arc::new(storage), NoSync)))
     } else {
@@ -188,16 +218,35 @@ impl Workload {
     ) -> Result<()> {
         match result {
             Ok(_) if poisoned => bail!("{batch:?} was acknowledged by a poisoned log"),
-            Ok(appended) => self.history.write(&Message::Appended {
+            Ok(appended) => self.acknowledge(Message::Appended {
                 batch,
                 first_seq: appended.first_seq_id.0,
                 first_offset: appended.first_log_offset.0,
             }),
             Err(error) => {
                 self.failed_batches.lock().insert(batch);
-                self.record_error(&error)
+                if matches!(error, Error::DiskLimit { .. }) { Ok(()) } else { self.record_error(&error) }
             }
         }
+    }
+
+    /// Logs a result that must survive a power cut. A buffered log promises that only once its durable position has passed it.
+    fn acknowledge(&self, message: Message) -> Result<()> {
+        if self.options.mode != Mode::Buffered {
+            return self.history.write(&message);
+        }
+        // A reader can receive a record just before the committed position moves.
+        let received = if let Message::Read { seq } = message { SeqId(seq) } else { SeqId(0) };
+        self.unsynced.lock().push_back((self.log.committed().max(received), message));
+        self.acknowledge_durable()
+    }
+
+    fn acknowledge_durable(&self) -> Result<()> {
+        let mut unsynced = self.unsynced.lock();
+        while let Some((_, message)) = unsynced.pop_front_if(|(seq_id, _)| *seq_id <= self.log.durable()) {
+            self.history.write(&message)?;
+        }
+        Ok(())
     }
 
     fn record_error(&self, error: &Error) -> Result<()> {
@@ -271,7 +320,7 @@ impl Workload {
         }
         self.history.write(&Message::Advance { stream, seq: target })?;
         match self.log.stream(id).cursor(CURSOR).advance(SeqId(target)) {
-            Ok(cursor) => self.history.write(&Message::Advanced { stream, seq: cursor.seq_id.0 }),
+            Ok(cursor) => self.acknowledge(Message::Advanced { stream, seq: cursor.seq_id.0 }),
             Err(error) => self.record_error(&error),
         }
     }
@@ -281,7 +330,7 @@ impl Workload {
         let Some(cursor) = self.log.stream(id).cursor(CURSOR).get() else { return Ok(()) };
         self.history.write(&Message::Purge { stream, seq: cursor.seq_id.0 })?;
         match self.log.stream(id).purge_consumed() {
-            Ok(Some(point)) => self.history.write(&Message::Purged { stream, seq: point.seq_id.0 }),
+            Ok(Some(point)) => self.acknowledge(Message::Purged { stream, seq: point.seq_id.0 }),
             Ok(None) => bail!("the purge of stream {stream} ignored its cursor"),
             Err(error) => self.record_error(&error),
         }
@@ -302,7 +351,7 @@ impl Workload {
                 Err(error) => bail!("read: {error}"),
             }
             if last_read > last_reported + 20 {
-                self.history.write(&Message::Read { seq: last_read })?;
+                self.acknowledge(Message::Read { seq: last_read })?;
                 last_reported = last_read;
             }
         }

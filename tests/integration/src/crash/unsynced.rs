@@ -1,11 +1,13 @@
 //! Recovery and compaction must not rely on data that is only in the page cache.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{io, thread};
 
+use parking_lot::Mutex;
 use stratalog::storage::{SimulatedStorage, Survives};
-use stratalog::{CompactOptions, Durability, Error, Log};
-use testkit::wrapped::{HookedStorage, no_hook};
+use stratalog::{Batch, CompactOptions, Durability, Error, Log, Options};
+use testkit::wrapped::{Gate, HookedStorage, Hooks, WrappedStorage, no_hook};
 use testkit::{batch, open, read_all, read_stream, stream};
 
 use super::unsynced_options;
@@ -70,6 +72,94 @@ fn failed_writeback_is_never_acknowledged() {
         }
     }
     assert!(failed_writebacks > 0);
+}
+
+/// Observes the early writeback of a buffered log, and can fail it.
+#[derive(Default)]
+struct Writeback {
+    started: AtomicU64,
+    /// A disk whose next writeback fails, and loses pages without telling the next sync.
+    failing: Mutex<Option<SimulatedStorage>>,
+    syncs: Gate,
+}
+
+impl Hooks for Writeback {
+    fn before(&self, operation: &str, _: &str) -> io::Result<()> {
+        if operation == "sync" {
+            self.syncs.pass();
+        } else if operation == "start_writeback" {
+            self.started.fetch_add(1, Ordering::SeqCst);
+            if let Some(disk) = self.failing.lock().take() {
+                disk.fail_call(disk.calls() + 1);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn writeback_options() -> Options {
+    unsynced_options().segment_bytes(16 << 20).checkpoint_bytes(16 << 20)
+}
+
+/// Opens a buffered log, and fills it until it has started a segment of the full size.
+fn open_for_writeback(disk: &SimulatedStorage) -> (Log, Arc<Writeback>) {
+    let storage = WrappedStorage::new(Arc::new(disk.clone()), Writeback::default());
+    let log = open(&writeback_options(), &storage);
+    while log.stats().segments < 4 {
+        append_bytes(&log, 200_000).unwrap();
+    }
+    log.sync().unwrap();
+    storage.started.store(0, Ordering::SeqCst);
+    (log, storage.hooks)
+}
+
+fn append_bytes(log: &Log, bytes: usize) -> stratalog::Result<()> {
+    log.stream(stream(0)).append(Batch::one(vec![7; bytes])).map(drop)
+}
+
+#[test]
+fn buffered_log_starts_writeback_without_calling_it_durable() {
+    for bytes in [4_000, 200_000] {
+        let (log, writeback) = open_for_writeback(&SimulatedStorage::new(1));
+        let durable = log.durable();
+        for _ in 0..(9 << 20) / bytes {
+            append_bytes(&log, bytes).unwrap();
+        }
+        // The log checks four times, and the first chunk is not quite complete at the first check.
+        assert_eq!((writeback.started.load(Ordering::SeqCst), log.durable()), (3, durable), "{bytes} bytes");
+    }
+}
+
+#[test]
+fn failed_writeback_poisons_a_buffered_log_and_fails_every_sync() {
+    for is_syncing in [false, true] {
+        let disk = SimulatedStorage::new(1);
+        let (log, writeback) = open_for_writeback(&disk);
+        let durable = log.durable();
+        append_bytes(&log, 1 << 20).unwrap();
+        *writeback.failing.lock() = Some(disk.clone());
+        writeback.syncs.close();
+        thread::scope(|scope| {
+            let running_sync = is_syncing.then(|| scope.spawn(|| log.sync()));
+            if is_syncing {
+                writeback.syncs.wait_until_blocked();
+            }
+            let failure = (0..20).find_map(|_| append_bytes(&log, 200_000).err());
+            writeback.syncs.open();
+            assert!(matches!(failure, Some(Error::Poisoned(_))), "{failure:?}");
+            assert!(running_sync.is_none_or(|sync| sync.join().unwrap().is_err()));
+        });
+        assert!(matches!(append_bytes(&log, 10), Err(Error::Poisoned(_))));
+        assert!(log.sync().is_err());
+        assert_eq!(log.durable(), durable);
+        let count = read_all(&log).len();
+        assert!(log.close().is_err());
+
+        // The next session finds the records in the page cache, and must write them again.
+        let killed = disk.after_kill();
+        let _recovered = open(&writeback_options(), &killed);
+        assert_eq!(read_all(&open_after_power_cut(&killed)).len(), count);
+    }
 }
 
 #[test]

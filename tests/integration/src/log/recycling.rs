@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use stratalog::storage::{DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
+use stratalog::storage::{Access, DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, Record, SeqId};
 use testkit::environment::Feature;
 use testkit::wrapped::{Hooks, WrappedStorage};
@@ -296,6 +296,116 @@ fn queue_behind_a_prompt_consumer_overwrites_its_files() {
         log.stream(stream(1)).purge(append_range(&log, n..n + 1).unwrap()).unwrap();
         assert!(n < 150 || reused_segments(&storage) == log.stats().segments, "record {n}");
     }
+}
+
+const DISK_LIMIT: u64 = 16 << 20;
+/// Two such records leave a fifth of a segment unused, which the log trims under `DISK_LIMIT`.
+const LARGE_RECORD_BYTES: usize = 200_000;
+
+fn limited_options() -> Options {
+    Options::new().maintenance(Maintenance::Caller).max_disk_bytes(DISK_LIMIT)
+}
+
+/// Appends the large payload `n`, and purges its predecessors. `acked` receives `n` once that is durable.
+fn replace_record(log: &Log, n: u64, acked: &mut u64) -> stratalog::Result<()> {
+    let appended = log.stream(stream(1)).append(batch(n, 1, LARGE_RECORD_BYTES))?;
+    *acked = n;
+    log.stream(stream(1)).purge(appended.first_seq_id.previous())?;
+    log.run_maintenance()
+}
+
+/// Runs a queue, and returns how many segments it has started, and how many of those in a recycled file.
+fn count_reuses_under_a_limit(storage: impl Storage + 'static, after_each: impl Fn(&Log)) -> (usize, usize) {
+    let storage = Arc::new(storage);
+    let log = limited_options().open_storage(Arc::clone(&storage) as _).unwrap();
+    log.stream(stream(1)).append(batch(1, 1, LARGE_RECORD_BYTES)).unwrap();
+    let mut segments = HashSet::new();
+    for n in 2..=100 {
+        replace_record(&log, n, &mut 0).unwrap();
+        let name = segment_names(&*storage).pop().unwrap();
+        segments.insert((is_recycled(&*storage, &name), name));
+        after_each(&log);
+    }
+    (segments.len(), segments.iter().filter(|(is_reused, _)| *is_reused).count())
+}
+
+#[test]
+fn trimmed_segments_are_reused_under_a_small_limit() {
+    let (segments, reuses) = count_reuses_under_a_limit(SimulatedStorage::new(1), |_| {});
+    assert!(segments >= 50 && reuses >= segments - 4, "{reuses} of {segments}");
+
+    let directory = tempfile::tempdir().unwrap();
+    let (segments, reuses) =
+        count_reuses_under_a_limit(DiskStorage::create(directory.path()).unwrap(), |_| {});
+    if Feature::Recycling.allows("that files are reused") {
+        assert!(segments >= 50 && reuses >= segments - 4, "{reuses} of {segments}");
+    }
+}
+
+#[test]
+fn restored_length_counts_against_the_limit() {
+    let disk = SimulatedStorage::new(1);
+    let unaccounted = Mutex::new(HashSet::new());
+    count_reuses_under_a_limit(disk.clone(), |log| {
+        let size =
+            |name: &str| disk.open(name, Access::Read).unwrap().size().unwrap().next_multiple_of(4 << 10);
+        let used: u64 = disk.list().unwrap().iter().map(|entry| size(&entry.name)).sum();
+        unaccounted
+            .lock()
+            .insert(DISK_LIMIT - used - log.admin().disk_usage().unwrap().volume.unwrap().available_bytes);
+    });
+    assert_eq!(unaccounted.lock().len(), 1, "{unaccounted:?}");
+}
+
+/// A backup that has linked a trimmed segment must not see it grow.
+#[test]
+fn hard_linked_file_is_not_extended() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("log");
+    let log = limited_options().open(&directory).unwrap();
+    for n in 1..10 {
+        log.stream(stream(1)).append(batch(n, 1, LARGE_RECORD_BYTES)).unwrap();
+    }
+    let copy = root.path().join("copy");
+    fs::hard_link(directory.join(&segment_names(&DiskStorage::existing(&directory).unwrap())[2]), &copy)
+        .unwrap();
+    let content = fs::read(&copy).unwrap();
+    assert!(content.len() < 512 << 10);
+    for n in 10..20 {
+        replace_record(&log, n, &mut 0).unwrap();
+    }
+    assert!(fs::read(&copy).unwrap() == content);
+}
+
+#[test]
+fn crash_while_a_trimmed_segment_is_recycled_loses_nothing() {
+    let mut reuses = 0;
+    for call in (1..).step_by(sized(7, 1)) {
+        let storage = SimulatedStorage::new(call);
+        let log = open(&limited_options(), &storage);
+        log.stream(stream(1)).append(batch(1, 1, LARGE_RECORD_BYTES)).unwrap();
+        let mut acked = 1;
+        (2..8).try_for_each(|n| replace_record(&log, n, &mut acked)).unwrap();
+        storage.crash_at_call(storage.calls() + call);
+        let result = (8..12).try_for_each(|n| replace_record(&log, n, &mut acked));
+        let Some(crashed) = storage.crashed() else {
+            result.unwrap();
+            break;
+        };
+        for survives in [Survives::Nothing, Survives::Chance(128), Survives::Everything] {
+            let image = crashed.after_power_cut(survives, call);
+            assert_clean_with(&image, &format!("call {call}, {survives:?}"));
+            reuses += reused_segments(&image);
+            let log = open(&limited_options(), &image);
+            let newest = read_all(&log).pop().unwrap();
+            let n = newest.log_offset.0;
+            assert!(n >= acked && newest.payload[..] == payload(n, LARGE_RECORD_BYTES)[..], "call {call}");
+            log.stream(stream(1)).append(batch(n + 1, 1, LARGE_RECORD_BYTES)).unwrap();
+            assert_clean_with(&image, &format!("call {call}, {survives:?}"));
+        }
+        std::mem::forget(log);
+    }
+    assert!(reuses > 0);
 }
 
 #[test]
