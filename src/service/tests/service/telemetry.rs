@@ -327,6 +327,27 @@ fn daemon_reports_recovery_writes_and_deletions() {
 }
 
 #[test]
+fn daemon_reports_by_how_much_its_log_exceeds_the_limit() {
+    let log = TestLog::directory_only();
+    let (daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+    let notes = connect(address).collection("notes");
+    for _ in 0..20 {
+        notes.append(&[OperationRecord::add("a").document("x".repeat(1 << 20))]).unwrap();
+    }
+    let last = notes.stats().unwrap().last_seq_id;
+    drop(notes);
+    daemon.terminate();
+
+    let output = temp_file("");
+    let mut command = Daemon::command(&log);
+    let (_daemon, address, status) =
+        Daemon::spawn_logged(command.env("STRATALOG_MAX_DISK_BYTES", (16 << 20).to_string()), output.path());
+    wait_until("the excess is reported", || metric(status, "bytes_over_limit") >= Some(4 << 20));
+    connect(address).collection("notes").purge(last).unwrap();
+    wait_for_metric(status, "bytes_over_limit", 0);
+}
+
+#[test]
 fn daemon_counts_background_errors() {
     let log = TestLog::directory_only();
     let output = temp_file("");

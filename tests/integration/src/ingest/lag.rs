@@ -6,7 +6,7 @@ use std::time::Duration;
 use stratalog::ingest::{Ingest, IngestOptions, OperationRecord};
 use stratalog::internal::CHROMA_RETENTION_CURSOR;
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Maintenance, Options, ReadMode, Start};
+use stratalog::{LogOffset, Maintenance, Options, ReadMode, Start};
 use testkit::clock::ClockedStorage;
 use testkit::wrapped::{ReadCounter, WrappedStorage};
 
@@ -70,4 +70,15 @@ fn ages_cost_no_read_for_idle_collections_and_only_a_header_for_others() {
     let scrape = storage.count(|| assert_eq!(lags(&ingest).len(), 1));
     let poll = storage.count(|| assert_eq!(ingest.backlogs("indexer", 1).unwrap().len(), 1));
     assert!((1..5_000).contains(&scrape) && (1..5_000).contains(&poll), "{scrape} and {poll} bytes");
+}
+
+#[test]
+fn age_of_an_offset_before_the_first_record_does_not_read_that_record() {
+    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), ReadCounter::default());
+    let ingest = open(&storage);
+    let large = ingest.collection("large");
+    large.append(&[OperationRecord::add("a").document("x".repeat(1 << 20))]).unwrap();
+    large.last_record().unwrap();
+    let bytes = storage.count(|| _ = ingest.admin().ages(&[(large.id(), LogOffset(0)); 10]).unwrap());
+    assert!(bytes < 50_000, "{bytes} bytes");
 }
