@@ -42,7 +42,7 @@ pub(crate) fn run(options: &LateSync, work_dir: &Path) -> Result<bool> {
     // Both length changes join the same journal transaction.
     early.set_len(8192)?;
     late.set_len(8192)?;
-    device.inject(Fault { after: 0, seed: 1 });
+    device.inject(Fault { after: 0, min_bytes: 0, seed: 1 });
     let early = early.sync();
     let (fault, _) = device.wait_for_fault(Duration::from_secs(10)).context("the journal was not written")?;
     let raw = raw_file.sync_data();
@@ -69,7 +69,7 @@ fn writeback_error_is_reported(device: &Device, storage: &DiskStorage) -> Result
     file.sync()?;
     storage.sync_directory()?;
     file.write_at(&[2; 8192], 0)?;
-    device.inject(Fault { after: 0, seed: 1 });
+    device.inject(Fault { after: 0, min_bytes: 0, seed: 1 });
     file.start_writeback(0, 8192)?;
     // On overlayfs, the call does not reach the underlying file, and the sync performs the write.
     let _ = device.wait_for_fault(Duration::from_millis(200));
