@@ -225,7 +225,10 @@ impl Workload {
             }),
             Err(error) => {
                 self.failed_batches.lock().insert(batch);
-                if matches!(error, Error::DiskLimit { .. }) { Ok(()) } else { self.record_error(&error) }
+                match (self.options.mode, &error) {
+                    (Mode::Limited, Error::DiskLimit { .. }) => Ok(()),
+                    _ => self.record_error(&error),
+                }
             }
         }
     }
