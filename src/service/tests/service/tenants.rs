@@ -105,7 +105,11 @@ fn limit_on_watches_is_reported_and_spares_the_other_collections() {
         let mut errors = all.status().unwrap().into_iter().filter_map(|progress| progress.last_error);
         errors.any(|error| error.contains("limits.max_memory_bytes"))
     });
-    let error = consumer.subscribe("late", Start::Oldest, |_| Ok(())).unwrap_err();
+    // The consumer of all collections may give watches back at any time. These subscriptions keep those that they get.
+    let mut late = Vec::new();
+    let subscribe = |n| consumer.subscribe(format!("late-{n}"), Start::Oldest, |_| Ok(()));
+    let error =
+        (0..4_200).find_map(|n| subscribe(n).map(|subscription| late.push(subscription)).err()).unwrap();
     assert_eq!(error.kind(), ErrorKind::Retry, "{error}");
     service.ingest.submit_embedding("early", &OperationRecord::delete("a")).unwrap();
     rx.recv_timeout(TIMEOUT).unwrap();
