@@ -11,9 +11,9 @@ use stratalog::{Appended, StreamId};
 use crate::batch::Batch;
 use crate::callback::Interrupt;
 use crate::errors::exception;
+use crate::log::Stream;
 use crate::pending::Pending;
 use crate::pool::{self, Pool};
-use crate::store::Stream;
 
 const MAX_READ_THREADS: usize = 16;
 

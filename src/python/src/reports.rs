@@ -6,19 +6,19 @@ use pyo3::exceptions::PyRuntimeWarning;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyDict, PyRange};
 use stratalog::FailingBatch;
+use stratalog::check;
 use stratalog::check::StreamLoss;
 use stratalog::ingest::CollectionProgress;
 use stratalog::internal::Cancellation;
 use stratalog::stats::SnapshotReport;
-use stratalog::{Log, check};
 
 use crate::errors::exception;
 use crate::interpreter;
 use crate::location::Directory;
+use crate::log::{Log, Stream};
 use crate::options;
 use crate::pool::interruptible;
 use crate::record::Uuid;
-use crate::store::{Store, Stream};
 
 /// Copies the listed fields of a struct into a new dict.
 macro_rules! dict {
@@ -33,24 +33,24 @@ macro_rules! dict {
 #[pyfunction]
 pub(crate) fn compact<'py>(
     py: Python<'py>,
-    store: &Store,
+    log: &Log,
     kwargs: &Bound<'_, PyDict>,
 ) -> PyResult<Bound<'py, PyDict>> {
     let options = options::for_compaction(kwargs)?;
-    let report = store.run_slow(py, move |ingest| ingest.compact(&options))?;
+    let report = log.run_slow(py, move |ingest| ingest.compact(&options))?;
     Ok(dict!(py, report: bytes_before, bytes_after, rewritten, merged, freed, corrupt_segments, quarantined))
 }
 
 /// Applies a retention policy once, and returns the number of records purged.
 #[pyfunction]
 pub(crate) fn apply_retention(
-    store: &Store,
+    log: &Log,
     stream: Option<Stream>,
     kwargs: &Bound<'_, PyDict>,
 ) -> PyResult<u64> {
     let retention = options::for_retention(kwargs)?;
     let stream = stream.map(|stream| stream.0.id());
-    store.run_slow(kwargs.py(), move |ingest| match stream {
+    log.run_slow(kwargs.py(), move |ingest| match stream {
         Some(id) => ingest.collection(id).apply_retention(&retention),
         None => ingest.apply_retention(&retention),
     })
@@ -58,20 +58,16 @@ pub(crate) fn apply_retention(
 
 /// Writes a point-in-time copy of the log to `target`.
 #[pyfunction]
-pub(crate) fn snapshot<'py>(
-    py: Python<'py>,
-    store: &Store,
-    target: Directory,
-) -> PyResult<Bound<'py, PyDict>> {
-    let report = store.run_slow(py, move |ingest| ingest.snapshot(&target.0))?;
+pub(crate) fn snapshot<'py>(py: Python<'py>, log: &Log, target: Directory) -> PyResult<Bound<'py, PyDict>> {
+    let report = log.run_slow(py, move |ingest| ingest.snapshot(&target.0))?;
     snapshot_dict(py, &report)
 }
 
 /// Returns the log's statistics.
 #[pyfunction]
-pub(crate) fn stats<'py>(py: Python<'py>, store: &Store) -> PyResult<Bound<'py, PyDict>> {
-    let log = store.log()?.clone();
-    let stats = store.run(py, move |_| Ok(log.stats()))?;
+pub(crate) fn stats<'py>(py: Python<'py>, log: &Log) -> PyResult<Bound<'py, PyDict>> {
+    let local = log.local()?.clone();
+    let stats = log.run(py, move |_| Ok(local.stats()))?;
     let dict = dict!(py, stats: queued_bytes, segments, open_segments, bytes_since_checkpoint, producers,
         newest_unix_micros, background_error);
     dict.set_item("committed", stats.watermarks.committed.0)?;
@@ -86,12 +82,12 @@ pub(crate) fn stats<'py>(py: Python<'py>, store: &Store) -> PyResult<Bound<'py, 
 #[pyfunction]
 pub(crate) fn subscription<'py>(
     py: Python<'py>,
-    store: &Store,
+    log: &Log,
     id: &str,
 ) -> PyResult<Option<Bound<'py, PyDict>>> {
     let id = id.into();
-    let status = match store.run(py, move |ingest| ingest.subscription(&id)) {
-        Err(_) if store.is_closed()? => None,
+    let status = match log.run(py, move |ingest| ingest.subscription(&id)) {
+        Err(_) if log.is_closed()? => None,
         result => result?,
     };
     let Some(status) = status else { return Ok(None) };
@@ -130,7 +126,8 @@ pub(crate) fn restore(
     snapshot: Directory,
     directory: Directory,
 ) -> PyResult<Bound<'_, PyDict>> {
-    let report = interruptible(py, || Log::restore(snapshot.0, directory.0))?.map_err(exception)?;
+    let report =
+        interruptible(py, || stratalog::Log::restore(snapshot.0, directory.0))?.map_err(exception)?;
     snapshot_dict(py, &report)
 }
 

@@ -80,14 +80,14 @@ def test_dropping_log_during_callback_does_not_deadlock(drop: str) -> None:
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
-def test_close_stores_continues_after_failure() -> None:
-    class FailingStore:
+def test_close_logs_continues_after_failure() -> None:
+    class FailingLog:
         def close(self, timeout: float) -> None:
             raise OSError
 
     with Log.ephemeral() as log:
-        stratalog.base.close_stores([FailingStore(), log._store])  # type: ignore[list-item]
-        assert log._store.is_closed()
+        stratalog.base.close_logs([FailingLog(), log._log])  # type: ignore[list-item]
+        assert log._log.is_closed()
 
 
 def test_writer_lock_allows_only_readers(tmp_path: Path) -> None:

@@ -19,8 +19,8 @@ IN_FLIGHT: dict[Append, None] = {}
 class Append:
     """A native future that both its task and a blocking call can wait for."""
 
-    def __init__(self, store: _native.Store, pending: _native.Pending) -> None:
-        self.store = store
+    def __init__(self, log: _native.Log, pending: _native.Pending) -> None:
+        self.log = log
         self._pending = pending
         self._lock = threading.RLock()
         self._wakers: set[Callable[[], object]] = set()
@@ -77,8 +77,8 @@ class Append:
                 wake()
 
 
-def in_flight(store: _native.Store) -> list[Append]:
-    return [append for append in tuple(IN_FLIGHT) if append.store is store]
+def in_flight(log: _native.Log) -> list[Append]:
+    return [append for append in tuple(IN_FLIGHT) if append.log is log]
 
 
 def settle(appends: list[Append], timeout: float | None) -> bool:

@@ -21,7 +21,7 @@ def is_letter(record: _native.LogRecord) -> bool:
 class DeadLetters:
     """The collection that receives the letters of a feed."""
 
-    def __init__(self, log: _native.Store, name: str, reports: Reports) -> None:
+    def __init__(self, log: _native.Log, name: str, reports: Reports) -> None:
         self.id = log.stream_id(name)
         self._log = log
         self._name = name

@@ -50,11 +50,11 @@ class Stream(BaseStream):
             PurgedError: Records after ``start`` have been purged.
             DivergedError: The log has lost the record at ``start``, for example in a restore.
         """
-        yield from _records(self._store.read(self.name, start, end), wait)
+        yield from _records(self._log.read(self.name, start, end), wait)
 
     def read_offsets(self, start: int, stop: int | None = None) -> Iterator[_native.Record]:
         """Yield the records whose log offsets are in ``range(start, stop)``. See ``Collection.read_offsets``."""
-        yield from _records(self._store.read_offsets(self.name, start, stop), False)
+        yield from _records(self._log.read_offsets(self.name, start, stop), False)
 
 
 class Log(BaseLog):
@@ -68,7 +68,7 @@ class Log(BaseLog):
 
     def stream(self, name: StreamName) -> Stream:
         """Return a handle to the stream with this name (a ``str``) or ID (a ``UUID``)."""
-        return Stream(self._store, name)
+        return Stream(self._log, name)
 
     def streams(self) -> list[StreamInfo]:
         """List the streams that have held a record and are not deleted, in order of ID."""
@@ -82,7 +82,7 @@ class Log(BaseLog):
         self, start: int | None = None, end: int | None = None, *, wait: bool | float = False
     ) -> Iterator[_native.Record]:
         """Like ``Stream.read``, for all streams. A record shared by forks is yielded for each of them."""
-        yield from _records(self._store.read(None, start, end), wait)
+        yield from _records(self._log.read(None, start, end), wait)
 
 
 def _records(reader: _native.Reader, wait: bool | float) -> Iterator[_native.Record]:

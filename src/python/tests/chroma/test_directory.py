@@ -190,7 +190,7 @@ def test_segment_does_not_repeat_a_partly_applied_batch(tmp_path: Path, error: t
     log, segment = client._server._producer, client._server._manager.get_segment(notes.id, VectorReader)
     with patch.object(segment, "_apply_batch", side_effect=error), pytest.raises((ReopenError, error)):
         add(notes, range(50, 150))
-    assert _native.subscription(log._store(), str(segment._subscription))["state"] == "stopped"
+    assert _native.subscription(log._log(), str(segment._subscription))["state"] == "stopped"
     with pytest.raises(ReopenError, match="was not stored"):
         notes.delete("0")
     close_all()

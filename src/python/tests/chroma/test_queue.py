@@ -186,7 +186,7 @@ def test_asynchronous_consumer_acknowledges_nothing(log: StrataLog) -> None:
             log.subscribe(collection, callback, start=0)
     for callback in DEFERRING_CALLBACKS:
         subscription = log.subscribe(collection, callback, start=0)
-        status = _native.subscription(log._store(), str(subscription))
+        status = _native.subscription(log._log(), str(subscription))
         assert status and status["delivered"] == 0 and "before it returns" in status["last_error"]
 
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::io::{BufRead, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{env, thread};
@@ -11,8 +11,9 @@ use std::{env, thread};
 use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, IngestOptions, OperationRecord, Subscriptions};
 use stratalog::internal::Incident;
+use stratalog::storage::MemoryStorage;
 use stratalog::{Error, Options, SeqId, Start, StreamId, SubscribeOptions, SubscriptionState};
-use testkit::wrapped::Gate;
+use testkit::wrapped::{Gate, SlowSyncs, WrappedStorage};
 use testkit::{TIMEOUT, sized, spawn_with, wait_until};
 use tokio::runtime::Runtime;
 
@@ -339,6 +340,39 @@ fn lone_consumer_continues_after_an_outage_without_repeats() {
         link.restore();
         producer.collection("a").cursor("c").wait_for(append(&producer, "a"), TIMEOUT).unwrap();
     });
+    assert_eq!(*store.faults.lock(), [""; 0]);
+}
+
+#[test]
+fn lone_consumer_continues_while_syncs_take_most_of_the_timeout() {
+    let runtime = Runtime::new().unwrap();
+    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), SlowSyncs(SHORT * 6 / 10));
+    let log = IngestOptions::new().open_storage(Arc::new(storage)).unwrap();
+    let service =
+        runtime.block_on(TestServer::with_ingest(log, |config| TestLog::directory_only().configure(config)));
+    let ingest = connect(service.address);
+    let last = append(&ingest, "a");
+    let all = Arc::new(Store::default()).subscribe(&ingest, with_timeout(SHORT));
+    all.wait_for("a", last, TIMEOUT).unwrap();
+}
+
+#[test]
+fn batch_whose_read_outlasts_the_lease_is_not_fetched_again() {
+    const BACKLOG: usize = 1_000_000;
+    static FAILURES: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let runtime = Runtime::new().unwrap();
+    let log = TestLog::new();
+    let (_daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+    let record = OperationRecord::add("a").document("x".repeat(BACKLOG / 10));
+    let last = connect(address).submit_embeddings("a", &vec![record; 10]).unwrap()[9];
+
+    let received = Arc::new(AtomicUsize::new(0));
+    let link = runtime.block_on(proxy::stalling(address, Arc::clone(&received), BACKLOG * 4 / 10, SHORT));
+    let options = with_timeout(SHORT).on_report(|_, _, _, message| FAILURES.lock().push(message.to_owned()));
+    let store = Arc::new(Store::default());
+    store.subscribe(&connect(link), options).wait_for("a", last, TIMEOUT).unwrap();
+    assert!(received.load(Ordering::SeqCst) < BACKLOG * 12 / 10, "{received:?} bytes were fetched");
+    assert!(FAILURES.lock().iter().any(|message| message.contains("lease_timeout")), "{FAILURES:?}");
     assert_eq!(*store.faults.lock(), [""; 0]);
 }
 

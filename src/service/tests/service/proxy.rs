@@ -45,6 +45,16 @@ pub(crate) async fn switchable(upstream: Upstream) -> SocketAddr {
 
 /// Starts a proxy that adds the size of the server's responses to `received`.
 pub(crate) async fn counting(upstream: SocketAddr, received: Arc<AtomicUsize>) -> SocketAddr {
+    stalling(upstream, received, usize::MAX, Duration::ZERO).await
+}
+
+/// Like [`counting`], but the responses stop for `stall` after every `interval` bytes.
+pub(crate) async fn stalling(
+    upstream: SocketAddr,
+    received: Arc<AtomicUsize>,
+    interval: usize,
+    stall: Duration,
+) -> SocketAddr {
     let relay = move |mut client: TcpStream, mut server: TcpStream| {
         let received = Arc::clone(&received);
         async move {
@@ -53,7 +63,10 @@ pub(crate) async fn counting(upstream: SocketAddr, received: Arc<AtomicUsize>) -
             let respond = async {
                 let mut buffer = vec![0; 1 << 16];
                 while let len @ 1.. = from_server.read(&mut buffer).await? {
-                    received.fetch_add(len, Ordering::SeqCst);
+                    let before = received.fetch_add(len, Ordering::SeqCst);
+                    if before / interval < (before + len) / interval {
+                        time::sleep(stall).await;
+                    }
                     to_client.write_all(&buffer[..len]).await?;
                 }
                 io::Result::Ok(())

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::options::BatchLimits;
 use super::scheduler::Scheduler;
-use super::{Feed, lock_order};
+use super::{AnyLog, lock_order};
 use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
@@ -72,8 +72,8 @@ impl SharedReader {
     /// Returns the batch that the consumer's own reader would, given that the log has reached `committed`.
     ///
     /// Returns `None` if the consumer has to use that reader, which is also how it learns of any error.
-    pub(super) fn read(&self, feed: &dyn Feed, committed: SeqId, request: Request) -> Option<SharedBatch> {
-        let is_readable = || feed.shareable_after(self.stream).filter(|purged| *purged <= request.position);
+    pub(super) fn read(&self, log: &dyn AnyLog, committed: SeqId, request: Request) -> Option<SharedBatch> {
+        let is_readable = || log.shareable_after(self.stream).filter(|purged| *purged <= request.position);
         is_readable()?;
         let window = self.window(request)?;
         let mut window = if request.may_block { window.lock() } else { window.try_lock()? };
@@ -90,7 +90,7 @@ impl SharedReader {
             if !request.may_block {
                 break;
             }
-            window.extend(feed, self.stream, committed, request.limits).ok()?;
+            window.extend(log, self.stream, committed, request.limits).ok()?;
         }
         None
     }
@@ -175,17 +175,17 @@ impl Window {
     /// Reads more records, and drops the oldest ones to make room.
     fn extend(
         &mut self,
-        feed: &dyn Feed,
+        log: &dyn AnyLog,
         stream: StreamId,
         committed: SeqId,
         step: BatchLimits,
     ) -> Result<()> {
         // As in `BatchReader`, this also avoids searching the segments in vain.
-        if !feed.is_read_only() && feed.newest(stream).is_none_or(|(newest, _)| newest <= self.upto) {
+        if !log.is_read_only() && log.newest(stream).is_none_or(|(newest, _)| newest <= self.upto) {
             self.upto = self.upto.max(committed);
             return Ok(());
         }
-        let mut reader = feed.read(stream, self.upto, None)?;
+        let mut reader = log.read(stream, self.upto, None)?;
         let mut total = self.bytes_before(self.records.len());
         let max_total = total + step.bytes.clamp(MIN_STEP.bytes, MAX_STEP.bytes);
         for _ in 0..step.records.clamp(MIN_STEP.records, MAX_STEP.records) {

@@ -1,7 +1,7 @@
 //! Decides where a consumer with `skip_purged` continues, and how many records it has lost.
 
 use super::subscription::offset_at;
-use super::{Feed, Start};
+use super::{AnyLog, Start};
 use crate::error::Error;
 use crate::ids::{LogOffset, SeqId, StreamId};
 
@@ -56,18 +56,18 @@ impl SkipCounter {
 
 /// Returns the log offset at `after`, to which `start` has been resolved, if the log can still tell.
 pub(super) fn start_offset(
-    feed: &dyn Feed,
+    log: &dyn AnyLog,
     stream: StreamId,
     start: &Start,
     after: SeqId,
 ) -> Option<LogOffset> {
     if let Start::Cursor(name) = start {
-        return Some(feed.cursor_state(stream, name).ok()?.cursor?.log_offset);
+        return Some(log.cursor_state(stream, name).ok()?.cursor?.log_offset);
     }
-    let (newest, newest_offset) = feed.newest(stream).unwrap_or_default();
+    let (newest, newest_offset) = log.newest(stream).unwrap_or_default();
     match after {
         SeqId(0) => Some(LogOffset(0)),
         _ if newest <= after => Some(newest_offset),
-        _ => offset_at(feed, stream, after).ok()?,
+        _ => offset_at(log, stream, after).ok()?,
     }
 }

@@ -81,7 +81,7 @@ impl CollectionCursor {
         ingest.0.backend.check_open()?;
         crate::log::metadata::claims::advance_async(
             ingest.pool(),
-            ingest.0.hub.feed.clone(),
+            ingest.0.hub.log.clone(),
             id,
             &self.name,
             to,
@@ -163,9 +163,9 @@ impl CollectionCursor {
         let mut first_life = None;
         while condition() {
             Cancellation::check_current()?;
-            ingest.feed().check_process()?;
-            if ingest.feed().is_read_only() {
-                ingest.feed().refresh()?;
+            ingest.any_log().check_process()?;
+            if ingest.any_log().is_read_only() {
+                ingest.any_log().refresh()?;
             }
             let (status, state) = self.look_up(seq_id, seq_id, deadline)?;
             // A deletion moves the cursor too, which must not look as if the record had been consumed.
@@ -222,6 +222,6 @@ impl CollectionCursor {
     fn claim(&self) -> Result<ClaimedCursor<'_>> {
         let ingest = &self.collection.ingest;
         ingest.0.backend.check_open()?;
-        Ok(ClaimedCursor::new(ingest.feed(), self.collection.id(), &self.name))
+        Ok(ClaimedCursor::new(ingest.any_log(), self.collection.id(), &self.name))
     }
 }

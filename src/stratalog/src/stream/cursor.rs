@@ -2,7 +2,7 @@
 
 use super::Stream;
 use crate::error::{Error, Result};
-use crate::hub::Feed as _;
+use crate::hub::AnyLog as _;
 use crate::ids::SeqId;
 use crate::log::metadata::claims::{ClaimedCursor, HoldSlot};
 use crate::log::read::backlog;

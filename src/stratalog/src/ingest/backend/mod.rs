@@ -7,9 +7,9 @@
 
 mod cache;
 mod combiner;
-mod feed;
 mod lists;
 mod local;
+mod remote_log;
 mod repeats;
 mod resend;
 
@@ -19,10 +19,10 @@ use std::path::Path;
 use std::time::Duration;
 
 pub use cache::StatusCache;
-pub(crate) use feed::CachedFeed;
 pub use lists::{MAX_LIST_LEN, Page, PageLimits, PageRequest};
 pub(crate) use lists::{answer_all, cursor_state, read_status};
 pub(crate) use local::LocalBackend;
+pub(crate) use remote_log::RemoteLog;
 pub use resend::{causes_resend, error_for_client};
 
 pub use crate::batch::AppendOptions;

@@ -104,10 +104,11 @@ impl Lease {
 
     /// Returns whether work that belongs to `term` may start now.
     ///
-    /// The lease expires after half of its timeout, which leaves the other half to a callback that has just started.
+    /// The last tenth of the timeout is left to a callback that has just started. A renewal counts from when it was sent,
+    /// so a wider margin would leave a slow log no time to deliver.
     pub(super) fn state_of(&self, term: Term) -> LeaseState {
         match self.grant().filter(|grant| grant.term == term) {
-            Some(grant) if grant.renewed_at.elapsed() < grant.timeout / 2 => LeaseState::Valid,
+            Some(grant) if grant.renewed_at.elapsed() < grant.timeout * 9 / 10 => LeaseState::Valid,
             Some(_) => LeaseState::Expired,
             None => LeaseState::Lost,
         }

@@ -1,6 +1,6 @@
 //! One attempt to consume a collection.
 
-use crate::hub::{Feed, Health, Incarnation};
+use crate::hub::{AnyLog, Health, Incarnation};
 use crate::ingest::backend::CursorState;
 use crate::sync::Instant;
 use crate::{Error, StreamName, Subscription, SubscriptionState};
@@ -24,8 +24,8 @@ pub(super) struct Failure {
 
 impl Member {
     /// Returns whether the collection has been deleted, or must be consumed from wherever its cursor is now.
-    pub(super) fn is_obsolete(&self, feed: &dyn Feed) -> bool {
-        self.incarnation.check(feed).is_err()
+    pub(super) fn is_obsolete(&self, log: &dyn AnyLog) -> bool {
+        self.incarnation.check(log).is_err()
             || self.subscription.as_ref().is_ok_and(Subscription::is_displaced)
     }
 

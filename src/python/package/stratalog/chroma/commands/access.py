@@ -47,11 +47,11 @@ def read_log(directory: Directory) -> Ingest:
 
 def wait_for_last_write(log: Ingest) -> bool:
     """Wait until a read-only log shows every write that its files have now, and return whether it does."""
-    hidden = log._store.unconfirmed_records()
+    hidden = log._log.unconfirmed_records()
     # A busy owner always has a hidden write, so this must not wait for later ones.
     end = log.committed + hidden
     deadline = time.monotonic() + CONFIRMATION_SECONDS
-    while log.committed < end and log._store.unconfirmed_records():
+    while log.committed < end and log._log.unconfirmed_records():
         if time.monotonic() >= deadline:
             return False
         time.sleep(VISIBILITY_SECONDS)

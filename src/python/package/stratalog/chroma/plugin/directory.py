@@ -22,7 +22,7 @@ from chromadb.db.impl.sqlite import SqliteDB
 
 from ... import _native
 from ...errors import DivergedError
-from ..store.files import sync_path
+from ..log.files import sync_path
 
 logger = logging.getLogger("stratalog")
 
@@ -88,11 +88,11 @@ def _default_client_collections(db: sqlite3.Connection) -> set[str]:
     }
 
 
-def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _native.Store:
+def open_log(settings: Settings, db: SqliteDB, max_batch_records: int) -> _native.Log:
     """Open the log of a running database, or create it if the database has none."""
     options = {"max_batch_records": max_batch_records} | _SIZE_LIMITS
     if not settings.is_persistent:
-        return _native.Store.open(None, False, options)
+        return _native.Log.open(None, False, options)
     directory = settings.persist_directory
     log_dir = os.path.join(directory, _LOG_DIR)
     with db.tx() as cursor:
@@ -104,26 +104,26 @@ def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _nat
         if not in_use:
             _check_queue_is_empty(cursor, directory)
             _quarantine_log(directory)
-            _native.Store.open(log_dir, False, options).close()
+            _native.Log.open(log_dir, False, options).close()
             cursor.execute("UPDATE max_seq_id SET seq_id = 0")  # These positions belong to another log.
             write_guard(cursor)
         (applied,) = cursor.execute("SELECT COALESCE(MAX(seq_id), 0) FROM max_seq_id").fetchone()
         collections = {UUID(row[0]) for row in cursor.execute("SELECT id FROM collections").fetchall()}
-    store = _native.Store.open(log_dir, False, options)
+    log = _native.Log.open(log_dir, False, options)
     try:
-        _check_not_behind(directory, store, applied)
-        for stream in record_counts(store):
+        _check_not_behind(directory, log, applied)
+        for stream in record_counts(log):
             if stream not in collections:
-                store.delete(stream)  # A crash interrupted the deletion of this collection.
+                log.delete(stream)  # A crash interrupted the deletion of this collection.
     except BaseException:
-        store.close()
+        log.close()
         raise
-    return store
+    return log
 
 
-def record_counts(store: _native.Store) -> dict[UUID, int]:
+def record_counts(log: _native.Log) -> dict[UUID, int]:
     """Return the number of unpurged records in each non-empty stream."""
-    return {stream: end - first for stream, _, _, first, end in store.streams() if end > first}
+    return {stream: end - first for stream, _, _, first, end in log.streams() if end > first}
 
 
 def storage_paths(directory: str) -> list[str]:
@@ -131,9 +131,9 @@ def storage_paths(directory: str) -> list[str]:
     return [os.path.join(directory, name) for name in ("chroma.sqlite3", _LOG_DIR)]
 
 
-def _check_not_behind(directory: str, store: _native.Store, applied: int) -> None:
+def _check_not_behind(directory: str, log: _native.Log, applied: int) -> None:
     try:
-        store.check_position(applied)
+        log.check_position(applied)
     except DivergedError as error:
         raise RuntimeError(
             f"Chroma's segments in {directory} have applied SeqId {applied}, which the log has lost. Restore "
@@ -165,8 +165,8 @@ def _quarantine_log(directory: str) -> None:
     log_dir = os.path.join(directory, _LOG_DIR)
     if not os.path.isdir(log_dir):
         return
-    with closing(_native.Store.open(log_dir, False, {})) as store:
-        total = sum(record_counts(store).values())
+    with closing(_native.Log.open(log_dir, False, {})) as log:
+        total = sum(record_counts(log).values())
     if total == 0:
         _remove_log(directory)
         return

@@ -30,8 +30,8 @@ os.register_at_fork(after_in_child=_OPEN_LOGS.clear)
 class SharedLog:
     """A reference-counted open log."""
 
-    def __init__(self, directory: str | None, store: _native.Store) -> None:
-        self.store = store
+    def __init__(self, directory: str | None, log: _native.Log) -> None:
+        self.log = log
         self.guarded = True
         self._directory = directory
         self._ref_count = 0
@@ -40,10 +40,10 @@ class SharedLog:
         # A new database could reuse the inode number unless the file stays open. Closing a plain descriptor
         # would release SQLite's locks.
         self._database = sqlite3.connect(paths[0] if paths else ":memory:", check_same_thread=False)
-        close_at_exit(store)
+        close_at_exit(log)
 
     @staticmethod
-    def acquire(settings: Settings, open_store: Callable[[], _native.Store]) -> SharedLog:
+    def acquire(settings: Settings, open_log: Callable[[], _native.Log]) -> SharedLog:
         """Return a new reference to the database's log, opening it if necessary."""
         directory = os.path.realpath(settings.persist_directory) if settings.is_persistent else None
         with _LOCK:
@@ -52,7 +52,7 @@ class SharedLog:
                 shared._close()
                 shared = None
             if shared is None:
-                shared = SharedLog(directory, open_store())
+                shared = SharedLog(directory, open_log())
                 _OPEN_LOGS[directory] = shared
             shared._ref_count += 1
             return shared
@@ -66,9 +66,9 @@ class SharedLog:
 
     def erase_purged(self) -> None:
         """Erase purged and deleted records from the log's files."""
-        if self._directory is not None and not self.store.is_closed():
+        if self._directory is not None and not self.log.is_closed():
             try:
-                _native.compact(self.store, {})
+                _native.compact(self.log, {})
             except Error as error:  # The deletion itself has succeeded.
                 logger.warning("failed to erase deleted records in %s: %s", self._directory, error)
 
@@ -92,7 +92,7 @@ class SharedLog:
         self._database.close()
         if is_removed:
             with suppress(Error):  # The final checkpoint fails because the directory was removed.
-                self.store.close()
+                self.log.close()
         else:
             self.erase_purged()
-            self.store.close()
+            self.log.close()

@@ -31,7 +31,7 @@ from ...errors import (
     RecordError,
     ReopenError,
 )
-from .directory import check_directory, has_queue, open_store, record_counts
+from .directory import check_directory, has_queue, open_log, record_counts
 from .shared import SharedLog
 from .watermarks import Watermarks
 
@@ -58,7 +58,7 @@ class StrataLog(Producer, Consumer):
             self._check_system()
         self._watermarks = Watermarks(system.settings)
         self._lock = RLock()
-        self._log: SharedLog | None = None
+        self._shared: SharedLog | None = None
         self._subscriptions: dict[UUID, UUID] = {}
         """The collection of each subscription."""
         self._segments: dict[UUID, set[UUID]] = {}
@@ -72,17 +72,17 @@ class StrataLog(Producer, Consumer):
         # The database can start this component before creating its tables. The log then opens on first use.
         if has_queue(self.require(SqliteDB)):
             with self._evicted_on_failure():
-                self._store()
+                self._log()
 
     @override
     def stop(self) -> None:
         super().stop()
         with self._lock:
             self._watermarks.close()
-            if self._log is not None:
+            if self._shared is not None:
                 self._unsubscribe_all()
-                self._log.release()
-                self._log = None
+                self._shared.release()
+                self._shared = None
 
     @override
     def reset_state(self) -> None:
@@ -90,11 +90,11 @@ class StrataLog(Producer, Consumer):
         super().reset_state()
         self.start()
         self._unsubscribe_all()
-        self._store().reset()
+        self._log().reset()
         self._watermarks.close()
-        if self._log is not None:
-            self._log.erase_purged()
-            self._log.guarded = False  # The database drops the guard trigger along with its tables.
+        if self._shared is not None:
+            self._shared.erase_purged()
+            self._shared.guarded = False  # The database drops the guard trigger along with its tables.
 
     @override
     def submit_embedding(self, collection_id: UUID, embedding: OperationRecord) -> SeqId:
@@ -104,14 +104,14 @@ class StrataLog(Producer, Consumer):
     def submit_embeddings(
         self, collection_id: UUID, embeddings: Sequence[OperationRecord]
     ) -> Sequence[SeqId]:
-        store = self._store()
+        log = self._log()
         if len(embeddings) == 0:
             return []
         self._check_segments(collection_id, "this write was not stored")
         batch = CODEC.batch(embeddings)
         self._check_no_lists(collection_id, embeddings)
         try:
-            first, count = store.append(_stream(collection_id), batch)
+            first, count = log.append(_stream(collection_id), batch)
         except BatchSizeError as error:
             raise BatchSizeExceededError(str(error)) from error
         self._check_segments(collection_id, "this write was stored but may not be visible")
@@ -129,16 +129,16 @@ class StrataLog(Producer, Consumer):
     @override
     def purge_log(self, collection_id: UUID) -> None:
         """Purge the records that every segment has persisted, except for the newest one."""
-        store = self._store()
+        log = self._log()
         upto = self._watermarks.poll(collection_id)
         if upto is not None:
-            store.purge(_stream(collection_id), upto - 1)
+            log.purge(_stream(collection_id), upto - 1)
 
     @override
     def delete_log(self, collection_id: UUID | str) -> None:
-        self._store().delete(_stream(collection_id))
-        if self._log is not None:
-            self._log.erase_purged()
+        self._log().delete(_stream(collection_id))
+        if self._shared is not None:
+            self._shared.erase_purged()
 
     @override
     def subscribe(
@@ -149,7 +149,7 @@ class StrataLog(Producer, Consumer):
         end: SeqId | None = None,
         id: UUID | None = None,
     ) -> UUID:
-        store = self._store()
+        log = self._log()
         id = id or uuid4()
         consume = synchronous(consume_fn)
         consumer = getattr(consume_fn, "__self__", None)
@@ -165,7 +165,7 @@ class StrataLog(Producer, Consumer):
         options = {"end": end, "id": str(id), "inline": True} | ({"max_attempts": 1} if is_segment else {})
         while True:
             try:
-                store.subscribe(_stream(collection_id), deliver, options | {"start": position})
+                log.subscribe(_stream(collection_id), deliver, options | {"start": position})
                 break
             except PurgedError as error:
                 # min_seqid() means the oldest remaining record, but a segment also needs the purged ones.
@@ -176,7 +176,7 @@ class StrataLog(Producer, Consumer):
                 position = error.seq_id
         self._subscriptions[id] = collection_id
         try:
-            store.deliver(_stream(collection_id))  # Backfill now, because Chroma queries the segment next.
+            log.deliver(_stream(collection_id))  # Backfill now, because Chroma queries the segment next.
             if is_segment:
                 self._segments.setdefault(collection_id, set()).add(id)
                 self._check_segments(collection_id, "it cannot be used")
@@ -187,10 +187,10 @@ class StrataLog(Producer, Consumer):
 
     @override
     def unsubscribe(self, subscription_id: UUID) -> None:
-        if (collection_id := self._subscriptions.pop(subscription_id, None)) and self._log is not None:
+        if (collection_id := self._subscriptions.pop(subscription_id, None)) and self._shared is not None:
             self._segments.get(collection_id, set()).discard(subscription_id)
             with suppress(ClosedError):
-                self._log.store.unsubscribe(str(subscription_id))
+                self._shared.log.unsubscribe(str(subscription_id))
 
     @override
     def min_seqid(self) -> SeqId:
@@ -202,7 +202,7 @@ class StrataLog(Producer, Consumer):
 
     def counts(self) -> dict[UUID, int]:
         """Return the number of unpurged records in each non-empty collection."""
-        return record_counts(self._store())
+        return record_counts(self._log())
 
     def _unsubscribe_all(self) -> None:
         for subscription in list(self._subscriptions):
@@ -211,7 +211,7 @@ class StrataLog(Producer, Consumer):
     def _check_segments(self, collection_id: UUID, outcome: str) -> None:
         segments = self._segments.get(collection_id, set())
         for id in list(segments):
-            status = _native.subscription(self._store(), str(id))
+            status = _native.subscription(self._log(), str(id))
             if (status is None or status["state"] in ("retrying", "stopped")) and id in segments:
                 reason = status["last_error"] if status else "its subscription has ended"
                 raise ReopenError(
@@ -255,23 +255,23 @@ class StrataLog(Producer, Consumer):
                     del systems[key]
             raise
 
-    def _store(self) -> _native.Store:
+    def _log(self) -> _native.Log:
         if not self._running:
             raise RuntimeError("Component not running")
-        if self._log is not None and self._log.is_removed():
+        if self._shared is not None and self._shared.is_removed():
             raise ReopenError(
                 f"the database in {self._settings.persist_directory} was removed or replaced while it was "
                 "open; close this client and create a new one"
             )
-        if self._log is None or not self._log.guarded:
+        if self._shared is None or not self._shared.guarded:
             with self._lock:
                 db = self.require(SqliteDB)
-                if self._log is None:
-                    self._log = SharedLog.acquire(
-                        self._settings, lambda: open_store(self._settings, db, MAX_BATCH_RECORDS)
+                if self._shared is None:
+                    self._shared = SharedLog.acquire(
+                        self._settings, lambda: open_log(self._settings, db, MAX_BATCH_RECORDS)
                     )
-                self._log.ensure_guard(db)
-        return self._log.store
+                self._shared.ensure_guard(db)
+        return self._shared.log
 
 
 def _save_without_seq_ids(segment: Any) -> None:

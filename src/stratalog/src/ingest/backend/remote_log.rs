@@ -10,15 +10,15 @@ use super::{
     Backend, CursorState, CursorUpdate, Page, PageLimits, PageRequest, Save, SaveReport, Saved, StatusCache,
     answer_all,
 };
-use crate::hub::{BatchLimits, Feed, FeedReader};
+use crate::hub::{AnyLog, AnyReader, BatchLimits};
 use crate::ingest::CollectionStatus;
 use crate::log::CommitObserver;
 use crate::log::metadata::claims::{Claims, CursorStore};
 use crate::{ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
 
-/// A feed that serves the hub's non-blocking queries from a [`StatusCache`].
+/// A log that serves the hub's non-blocking queries from a [`StatusCache`].
 #[derive(Clone)]
-pub(crate) struct CachedFeed {
+pub(crate) struct RemoteLog {
     backend: Arc<dyn Backend>,
     cache: Arc<StatusCache>,
     claims: Arc<Claims>,
@@ -26,14 +26,14 @@ pub(crate) struct CachedFeed {
     saves: Arc<Combiner<Save, Saved>>,
 }
 
-impl CachedFeed {
+impl RemoteLog {
     pub(crate) fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>) -> Self {
         let address = &backend.info().address;
         let reader = Arc::clone(&backend);
         let reads = Arc::new(Combiner::new(address, move |list| reader.read_many(list, PageLimits::SCAN)));
         let saver = Arc::clone(&backend);
         let saves = Arc::new(Combiner::new(address, move |list| saver.save_many(list, false)));
-        CachedFeed { backend, cache, claims: Arc::new(Claims::new()), reads, saves }
+        RemoteLog { backend, cache, claims: Arc::new(Claims::new()), reads, saves }
     }
 
     /// Runs a request for a subscription.
@@ -56,7 +56,7 @@ impl CachedFeed {
     }
 }
 
-impl CursorStore for CachedFeed {
+impl CursorStore for RemoteLog {
     fn claims(&self) -> &Claims {
         &self.claims
     }
@@ -80,7 +80,7 @@ impl CursorStore for CachedFeed {
     }
 }
 
-impl Feed for CachedFeed {
+impl AnyLog for RemoteLog {
     fn committed(&self, stream: StreamId) -> SeqId {
         self.cache.get(stream).map_or(SeqId(0), |status| status.committed)
     }
@@ -103,10 +103,10 @@ impl Feed for CachedFeed {
         self.backend.ages(records)
     }
 
-    fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
+    fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn AnyReader>> {
         let limits = PageLimits { records: 1, ..PageLimits::SCAN };
         Ok(Box::new(PagedReader {
-            feed: self.clone(),
+            log: self.clone(),
             next: PageRequest { id: stream, after, limits, cursor: None },
             end: end.unwrap_or(SeqId::MAX),
             page: VecDeque::new(),
@@ -158,7 +158,7 @@ impl Feed for CachedFeed {
     }
 }
 
-impl fmt::Debug for CachedFeed {
+impl fmt::Debug for RemoteLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.backend.info().fmt(f)
     }
@@ -171,7 +171,7 @@ fn newest(status: &CollectionStatus) -> Option<(SeqId, LogOffset)> {
 /// Reads a collection one page at a time. It keeps no state on the server, so it survives reconnects.
 #[derive(Debug)]
 struct PagedReader {
-    feed: CachedFeed,
+    log: RemoteLog,
     /// The request for the next page. Its limits double with each page, so that a fast consumer makes few requests,
     /// while one that has to give up its reader discards little more than it has consumed.
     next: PageRequest,
@@ -183,11 +183,11 @@ struct PagedReader {
 impl PagedReader {
     fn is_caught_up(&self) -> bool {
         let PageRequest { id, after, .. } = self.next;
-        after >= self.end || self.feed.cache.get(id).is_some_and(|status| status.last_seq_id <= after)
+        after >= self.end || self.log.cache.get(id).is_some_and(|status| status.last_seq_id <= after)
     }
 
     fn read_page(&mut self) -> Result<()> {
-        let page = self.feed.request(self.next.id, || self.feed.reads.call(self.next.clone()))??;
+        let page = self.log.request(self.next.id, || self.log.reads.call(self.next.clone()))??;
         let PageLimits { records, bytes } = self.next.limits;
         self.next.limits = PageLimits { records: 2 * records, bytes: 2 * bytes }.within(PageLimits::SCAN);
         self.next.after = page.records.last().map_or(self.next.after, |last| last.seq_id);
@@ -197,7 +197,7 @@ impl PagedReader {
     }
 }
 
-impl FeedReader for PagedReader {
+impl AnyReader for PagedReader {
     fn next_record(&mut self) -> Result<Option<Record>> {
         if self.needs_request() {
             self.read_page()?;

@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::{CollectionInfo, Ingest, IngestOptions, LogRecord};
 use stratalog::internal::{Cancellation, PAGE_BYTES, PAGE_RECORDS};
-use stratalog::{Error, Log, LogOffset, ProducerId, SeqId, Start, StreamId, StreamName, SubscriptionId};
+use stratalog::{Error, LogOffset, ProducerId, SeqId, Start, StreamId, StreamName, SubscriptionId};
 
 use crate::batch::Batch;
 use crate::callback::{Callback, Key};
@@ -29,7 +29,7 @@ use crate::{interpreter, options};
 
 /// An open log and its subscriptions. `stratalog.Log` and `stratalog.Ingest` both wrap this class.
 #[pyclass(frozen, weakref, module = "stratalog._native")]
-pub(crate) struct Store(ProcessLocal<Arc<Handle>>);
+pub(crate) struct Log(ProcessLocal<Arc<Handle>>);
 
 /// A stream's ID, name, newest SeqId, and first and next log offsets.
 type StreamTuple = (Uuid, Option<String>, u64, u64, u64);
@@ -44,7 +44,7 @@ fn extent_tuple(info: CollectionInfo) -> ExtentTuple {
 }
 
 #[pymethods]
-impl Store {
+impl Log {
     /// Opens the log in `directory`, or an in-memory log if it is `None`.
     #[staticmethod]
     fn open(
@@ -52,13 +52,13 @@ impl Store {
         directory: Option<Directory>,
         read_only: bool,
         kwargs: &Bound<'_, PyDict>,
-    ) -> PyResult<Store> {
+    ) -> PyResult<Log> {
         if read_only && directory.is_none() {
             return Err(invalid_argument("an in-memory log cannot be read-only"));
         }
         let log = options::for_local(kwargs, read_only)?;
         let options = IngestOptions::new();
-        Store::new(py, move || {
+        Log::new(py, move || {
             Ok(match directory.map(|directory| directory.0) {
                 Some(directory) if read_only => options.wrap(log.open_read_only(directory)?)?,
                 Some(directory) => options.log(log).open(directory)?,
@@ -69,10 +69,10 @@ impl Store {
 
     /// Connects to a log service.
     #[staticmethod]
-    fn connect(py: Python<'_>, address: String, kwargs: &Bound<'_, PyDict>) -> PyResult<Store> {
+    fn connect(py: Python<'_>, address: String, kwargs: &Bound<'_, PyDict>) -> PyResult<Log> {
         reject_postgres(address.as_ref())?;
         let options = options::for_service(kwargs)?;
-        Store::new(py, move || options.connect(&address))
+        Log::new(py, move || options.connect(&address))
     }
 
     /// Appends a batch and returns its first SeqId and record count.
@@ -113,7 +113,7 @@ impl Store {
         start: Option<u64>,
         end: Option<u64>,
     ) -> PyResult<Reader> {
-        let log = self.log()?;
+        let log = self.local()?;
         let range =
             (start.map(SeqId).map_or(Unbounded, Excluded), end.map(SeqId).map_or(Unbounded, Included));
         Reader::open(py, log, || match stream {
@@ -129,7 +129,7 @@ impl Store {
         start: u64,
         stop: Option<u64>,
     ) -> PyResult<Reader> {
-        let log = self.log()?;
+        let log = self.local()?;
         let range = (Included(LogOffset(start)), stop.map(LogOffset).map_or(Unbounded, Excluded));
         Reader::open(py, log, || log.stream(stream.0).read_offsets(range))
     }
@@ -455,7 +455,7 @@ impl Store {
 
     /// Raises an exception unless `seq_id` is in the history of a local log.
     fn check_position(&self, py: Python<'_>, seq_id: u64) -> PyResult<()> {
-        let log = self.log()?;
+        let log = self.local()?;
         py.detach(|| log.check_position(SeqId(seq_id))).map_err(exception)
     }
 
@@ -502,10 +502,10 @@ impl Store {
     }
 }
 
-impl Store {
-    fn new(py: Python<'_>, open: impl FnOnce() -> Result<Ingest, Error> + Send + 'static) -> PyResult<Store> {
+impl Log {
+    fn new(py: Python<'_>, open: impl FnOnce() -> Result<Ingest, Error> + Send + 'static) -> PyResult<Log> {
         let ingest = interruptible(py, open)?.map_err(exception)?;
-        Ok(Store(ProcessLocal::new(Handle::new(ingest)?)))
+        Ok(Log(ProcessLocal::new(Handle::new(ingest)?)))
     }
 
     fn handle(&self) -> PyResult<&Arc<Handle>> {
@@ -517,7 +517,7 @@ impl Store {
     }
 
     /// Returns the underlying log, or an error if the backend is remote.
-    pub(crate) fn log(&self) -> PyResult<&Log> {
+    pub(crate) fn local(&self) -> PyResult<&stratalog::Log> {
         self.get()?.log().ok_or_else(|| invalid_argument("this operation is available only on a local log"))
     }
 

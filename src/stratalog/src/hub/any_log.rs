@@ -16,10 +16,10 @@ use crate::log::{CommitObserver, CursorState, Reader, Record, Save, SaveReport};
 use crate::options::Maintenance;
 use crate::pool::WeakPool;
 
-/// A source of committed records and cursors.
+/// The committed records and the cursors of a local or a remote log.
 ///
 /// The hub may call the methods marked as non-blocking while it holds a lock.
-pub(crate) trait Feed: CursorStore + fmt::Debug {
+pub(crate) trait AnyLog: CursorStore + fmt::Debug {
     /// Returns the SeqId up to which the stream is readable and reflected in `newest`. Non-blocking.
     fn committed(&self, stream: StreamId) -> SeqId;
 
@@ -37,7 +37,7 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
         true
     }
 
-    /// Makes the committed records up to `seq_id` durable, unless the feed is read-only.
+    /// Makes the committed records up to `seq_id` durable, unless the log is read-only.
     fn sync_through(&self, _seq_id: SeqId) -> Result<()> {
         Ok(())
     }
@@ -52,7 +52,7 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
     fn ages(&self, records: &[(StreamId, LogOffset)]) -> Result<Vec<Duration>>;
 
     /// Opens a reader for the committed records with `after < SeqId <= end`.
-    fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>>;
+    fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn AnyReader>>;
 
     /// Returns the SeqId after which consumers may share the stream's records, because none has been purged. Returns
     /// `None` if they must not share any. Non-blocking.
@@ -76,7 +76,7 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
     /// Durably stores a subscription's progress.
     fn save(&self, save: Save) -> Result<SaveReport>;
 
-    /// Returns whether the feed is read-only. Such a feed sends no notifications and must be polled.
+    /// Returns whether the log is read-only. Such a log sends no notifications and must be polled.
     fn is_read_only(&self) -> bool {
         false
     }
@@ -109,7 +109,7 @@ pub(crate) trait Feed: CursorStore + fmt::Debug {
 }
 
 /// A sequential reader of one stream.
-pub(crate) trait FeedReader: Send + fmt::Debug {
+pub(crate) trait AnyReader: Send + fmt::Debug {
     /// Returns the next record, or `None` if the reader has caught up or reached its end.
     ///
     /// The hub retries after I/O errors and outages. Any other error stops the subscription.
@@ -130,13 +130,13 @@ pub(crate) trait FeedReader: Send + fmt::Debug {
     }
 }
 
-impl FeedReader for Reader {
+impl AnyReader for Reader {
     fn next_record(&mut self) -> Result<Option<Record>> {
         Reader::next_record(self)
     }
 }
 
-impl Feed for Engine {
+impl AnyLog for Engine {
     fn committed(&self, _stream: StreamId) -> SeqId {
         self.source.committed()
     }
@@ -173,7 +173,7 @@ impl Feed for Engine {
         backlog::ages(&self.source, records)
     }
 
-    fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
+    fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn AnyReader>> {
         self.source.check_open()?;
         let range = (Bound::Excluded(after), end.map_or(Bound::Unbounded, Bound::Included));
         Ok(Box::new(Reader::for_stream_by_seq(Arc::clone(&self.source), stream, &range)))
