@@ -31,6 +31,8 @@ pub enum SubscriptionState {
     /// This process does not hold the lease of its [`subscribe_all`](crate::ingest::Ingest::subscribe_all), so another one
     /// may be delivering the records.
     Standby,
+    /// A [`Feed`](crate::ingest::Feed) has stopped the collection, because its store has a record that the log lacks.
+    Diverged,
 }
 
 /// A snapshot of a subscription's state and progress.

@@ -25,6 +25,8 @@ pub(crate) struct Supervision {
     pub(crate) reporter: Arc<Reporter>,
     /// Says whether user code may start. It must not block.
     pub(crate) lease: Hook<dyn Fn() -> LeaseState + Send + Sync>,
+    /// Whether a restore of the log displaces the subscription instead of stopping it.
+    pub(crate) follows_restores: bool,
 }
 
 /// The state of the lease under which a subscription has started.
@@ -48,9 +50,11 @@ pub(crate) struct OpenedCursor {
     pub(crate) invalidations: u64,
     /// Whether the cursor was found at the deletion that precedes that incarnation.
     pub(crate) is_at_deletion: bool,
+    /// Whether the subscription starts with the deletion hook, as it does at a deletion and if its consumer has asked.
+    pub(crate) calls_hook: bool,
     /// Whether the stream has had no record since, so that nothing follows the deletion.
     pub(crate) is_deleted: bool,
-    /// The error that stops the subscription once it has delivered that deletion.
+    /// The error that stops the subscription once it has called that hook.
     pub(crate) overrun: Option<Error>,
 }
 
@@ -65,7 +69,7 @@ impl OpenedCursor {
     }
 }
 
-/// Waits for the lease, and delivers the deletion at which the subscription has started.
+/// Waits for the lease, and calls the hook with which the subscription has to start.
 pub(super) fn before_read(
     log: &dyn AnyLog,
     subscription: &Subscription,
@@ -73,9 +77,9 @@ pub(super) fn before_read(
 ) -> Result<(), Outcome> {
     let Some(supervision) = &subscription.options.supervision else { return Ok(()) };
     wait_for_lease(log, subscription, supervision, task)?;
-    if task.is_starting {
+    if subscription.awaits_hook.load(Ordering::SeqCst) {
         pass_deletion(log, subscription, &supervision.opened, task)?;
-        task.is_starting = false;
+        subscription.awaits_hook.store(false, Ordering::SeqCst);
     }
     Ok(())
 }
@@ -166,7 +170,10 @@ fn pass_deletion(
         subscription.record_stop(error, error.to_string());
         return Err(Outcome::Terminated(Termination::Stopped));
     }
-    if opened.is_deleted { Err(remove_cursor(log, subscription, opened)) } else { Ok(()) }
+    if !opened.is_deleted {
+        return Ok(());
+    }
+    Err(if opened.is_at_deletion { remove_cursor(log, subscription, opened) } else { displace(subscription) })
 }
 
 /// Removes the cursor of a deleted stream, which leaves the rest to the supervisor.
@@ -207,8 +214,11 @@ fn has_cursor_moved(log: &dyn AnyLog, subscription: &Subscription, task: &Task) 
 /// Returns whether `error` leaves it to the supervisor to start another subscription from the cursor. That start fails
 /// if retention has purged past the cursor, so no record is skipped unnoticed.
 fn is_displacement(subscription: &Subscription, error: &Error) -> bool {
-    subscription.is_supervised()
-        && matches!(error, Error::Deleted { .. } | Error::Purged { .. } | Error::CursorReset { .. })
+    subscription.options.supervision.as_ref().is_some_and(|supervision| match error {
+        Error::Deleted { .. } | Error::Purged { .. } | Error::CursorReset { .. } => true,
+        Error::Diverged { .. } => supervision.follows_restores,
+        _ => false,
+    })
 }
 
 /// Ends the subscription without a report.

@@ -173,6 +173,11 @@ pub trait Backend: Send + Sync {
     /// Waits for the batches in flight, and makes all earlier writes durable.
     fn sync(&self) -> Result<()>;
 
+    /// Fails with [`Error::Diverged`] if the handle refuses all writes, because the log has lost one of its batches.
+    fn check_appends(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Reads committed records up to both limits. The first record is returned even if it exceeds
     /// `max_bytes`. The result may stop before a record that cannot be read.
     ///

@@ -47,7 +47,7 @@ enum State {
 
 /// A period in which a process holds the lease, so that no other one can. Renewals do not start another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Term {
+pub(in crate::ingest) struct Term {
     first_generation: u64,
     start: Instant,
 }

@@ -3,6 +3,7 @@
 use crate::hub::{AnyLog, Health, Incarnation};
 use crate::ingest::backend::CursorState;
 use crate::sync::Instant;
+use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::{Error, StreamName, Subscription, SubscriptionState};
 
 /// The subscription to a collection, or the failure to start one.
@@ -10,6 +11,8 @@ pub(super) struct Member {
     pub(super) collection: StreamName,
     pub(super) incarnation: Incarnation,
     pub(super) started_at: Instant,
+    /// Whether the supervisor has decided to replace the member.
+    is_dismissed: AtomicBool,
     pub(super) subscription: Result<Subscription, Failure>,
 }
 
@@ -23,9 +26,24 @@ pub(super) struct Failure {
 }
 
 impl Member {
+    pub(super) fn new(
+        collection: StreamName,
+        incarnation: Incarnation,
+        subscription: Result<Subscription, Failure>,
+    ) -> Self {
+        let is_dismissed = AtomicBool::new(false);
+        Member { collection, incarnation, started_at: Instant::now(), is_dismissed, subscription }
+    }
+
+    /// Makes the member obsolete.
+    pub(super) fn dismiss(&self) {
+        self.is_dismissed.store(true, Ordering::SeqCst);
+    }
+
     /// Returns whether the collection has been deleted, or must be consumed from wherever its cursor is now.
     pub(super) fn is_obsolete(&self, log: &dyn AnyLog) -> bool {
-        self.incarnation.check(log).is_err()
+        self.is_dismissed.load(Ordering::SeqCst)
+            || self.incarnation.check(log).is_err()
             || self.subscription.as_ref().is_ok_and(Subscription::is_displaced)
     }
 

@@ -1,0 +1,87 @@
+//! Makes the calls to a store.
+
+use std::cell::Cell;
+use std::collections::{HashMap, HashSet};
+
+use super::store::{RawCollection, RawStore, StoreResult};
+use crate::StreamId;
+use crate::sync::{Condvar, Mutex, thread_local};
+
+thread_local! {
+    static CALLS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Returns whether this thread is running the code of a store, which may hold locks that the feed's other threads need.
+pub(super) fn is_in_store() -> bool {
+    CALLS.try_with(Cell::get).is_ok_and(|calls| calls > 0)
+}
+
+/// A store in which only one thread at a time has a given collection open. The application can call `keep` or `rebuild` while
+/// a subscription runs, and the store may have no transactions.
+pub(super) struct StoreAccess {
+    store: Box<dyn RawStore>,
+    open: Mutex<HashSet<StreamId>>,
+    closed: Condvar,
+}
+
+impl StoreAccess {
+    pub(super) fn new(store: Box<dyn RawStore>) -> Self {
+        StoreAccess { store, open: Mutex::default(), closed: Condvar::new() }
+    }
+
+    pub(super) fn positions(&self) -> StoreResult<HashMap<StreamId, String>> {
+        let _call = Call::begin();
+        self.store.positions()
+    }
+
+    /// Runs `work` on a collection, and returns its result once the store has committed it.
+    pub(super) fn open<T: Send>(
+        &self,
+        id: StreamId,
+        mut work: impl FnMut(&mut dyn RawCollection) -> StoreResult<T> + Send,
+    ) -> StoreResult<T> {
+        let _lock = CollectionLock::acquire(self, id);
+        let _call = Call::begin();
+        let mut result = None;
+        self.store.open(id, &mut |stored| work(stored).map(|value| result = Some(value)))?;
+        result.ok_or_else(|| "the store's open has not run its work, or has ignored that work's error".into())
+    }
+}
+
+/// Marks the current thread as being in a store until it is dropped.
+struct Call(());
+
+impl Call {
+    fn begin() -> Call {
+        let _ = CALLS.try_with(|calls| calls.set(calls.get() + 1));
+        Call(())
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let _ = CALLS.try_with(|calls| calls.set(calls.get() - 1));
+    }
+}
+
+struct CollectionLock<'a> {
+    access: &'a StoreAccess,
+    id: StreamId,
+}
+
+impl<'a> CollectionLock<'a> {
+    fn acquire(access: &'a StoreAccess, id: StreamId) -> Self {
+        let mut open = access.open.lock();
+        while !open.insert(id) {
+            access.closed.wait(&mut open);
+        }
+        CollectionLock { access, id }
+    }
+}
+
+impl Drop for CollectionLock<'_> {
+    fn drop(&mut self) {
+        self.access.open.lock().remove(&self.id);
+        self.access.closed.notify_all();
+    }
+}

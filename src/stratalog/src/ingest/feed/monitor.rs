@@ -1,0 +1,176 @@
+//! Runs the comparisons of a feed in the background, and ends the feed.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::access::is_in_store;
+use super::comparison::compare;
+use super::schedule::{Intervals, Period, Schedule};
+use super::writer::Writer;
+use crate::hub::{describe_panic, in_callback};
+use crate::ingest::Subscriptions;
+use crate::log::cancellation::Cancellation;
+use crate::pool::{Pool, Task};
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{Condvar, Instant, Mutex};
+use crate::{Error, Result, StreamId};
+
+/// How often to look whether a comparison is due or the delivery has ended. That needs no I/O.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What a feed's handle shares with its background task.
+pub(super) struct Monitor {
+    pub(super) writer: Arc<Writer>,
+    pub(super) subscriptions: Subscriptions,
+    /// Set together with [`State::reason`], for the writer's interrupt.
+    is_ending: Arc<AtomicBool>,
+    task: Task,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+pub(super) struct State {
+    pub(super) schedule: Schedule,
+    /// Why the feed is ending, which is `Ok` if it has been unsubscribed.
+    pub(super) reason: Option<Result<()>>,
+    /// Whether the last call to the store has returned.
+    pub(super) has_ended: bool,
+}
+
+impl Monitor {
+    pub(super) fn start(
+        writer: Arc<Writer>,
+        subscriptions: Subscriptions,
+        is_ending: Arc<AtomicBool>,
+        intervals: Intervals,
+        pool: &Pool,
+    ) -> Arc<Monitor> {
+        let state = Mutex::new(State { schedule: Schedule::new(intervals), reason: None, has_ended: false });
+        let monitor = Monitor {
+            writer,
+            subscriptions,
+            is_ending,
+            task: Task::default(),
+            state,
+            changed: Condvar::new(),
+        };
+        let monitor = Arc::new(monitor);
+        let this = Arc::clone(&monitor);
+        monitor.task.start(pool, move || this.run().then(|| POLL_INTERVAL.min(intervals.idle)));
+        monitor.task.notify();
+        monitor
+    }
+
+    /// Returns `None` while this process stands by.
+    pub(super) fn period(&self) -> Option<Period> {
+        let invalidations = self.writer.ingest.any_log().invalidations();
+        self.subscriptions.tenure().map(|tenure| Period { tenure, invalidations })
+    }
+
+    /// Fails with the reason why the feed has ended, or is about to. That is [`Error::Closed`] if it has been unsubscribed.
+    pub(super) fn check_running(&self) -> Result<()> {
+        let delivery = self.check_delivery();
+        // Ending the feed ends its delivery too, so the reason is read last.
+        self.state.lock().reason.clone().map_or(delivery, |reason| reason.and(Err(Error::Closed)))
+    }
+
+    fn check_delivery(&self) -> Result<()> {
+        self.subscriptions.check_running().map_err(|error| match error {
+            // Only a reset, or a log without the cursor, ends the subscriptions in this way.
+            Error::Invalid(_) => Error::cursor_reset(StreamId::ALL, &self.writer.cursor),
+            error => error,
+        })
+    }
+
+    /// Returns the first result of `look`, which is called with the state locked, or `None` at the deadline.
+    pub(super) fn wait<T>(
+        &self,
+        deadline: Option<Instant>,
+        look: impl Fn(&State) -> Option<T>,
+    ) -> Result<Option<T>> {
+        let mut state = self.state.lock();
+        loop {
+            let result = look(&state);
+            let now = Instant::now();
+            if result.is_some() || deadline.is_some_and(|deadline| deadline <= now) {
+                return Ok(result);
+            }
+            Cancellation::check_current()?;
+            self.task.check()?;
+            // Nothing announces a change of the lease.
+            let next_look = now + POLL_INTERVAL;
+            self.changed
+                .wait_until(&mut state, deadline.map_or(next_look, |deadline| deadline.min(next_look)));
+        }
+    }
+
+    /// Ends the feed, unless something has ended it already. This waits for the calls to the store, unless that could deadlock.
+    pub(super) fn unsubscribe(&self) {
+        self.end(self.check_delivery());
+    }
+
+    fn end(&self, reason: Result<()>) {
+        self.state.lock().reason.get_or_insert(reason);
+        self.is_ending.store(true, Ordering::SeqCst);
+        self.subscriptions.cancel();
+        if is_in_store() || in_callback() {
+            return self.task.notify();
+        }
+        self.subscriptions.unsubscribe();
+        self.task.join();
+        self.state.lock().has_ended = true;
+        self.changed.notify_all();
+    }
+
+    /// Does what is due, and returns whether to run again.
+    fn run(&self) -> bool {
+        let result =
+            self.check_running().and_then(|()| self.writer.interrupt.scope(|| self.compare_if_due()));
+        let Err(error) = result else { return true };
+        if !matches!(error, Error::Closed) && !self.is_ending.load(Ordering::SeqCst) {
+            self.writer.reports.error(&format!("has ended: {error}"));
+        }
+        self.end(Err(error));
+        false
+    }
+
+    /// Fails only if the feed has to end.
+    fn compare_if_due(&self) -> Result<()> {
+        let Some(period) = self.period() else { return Ok(()) };
+        let is_wanted = self.writer.wants_comparison.load(Ordering::SeqCst);
+        if self.state.lock().schedule.is_due(period, is_wanted, Instant::now()) {
+            self.compare(period)?;
+        }
+        Ok(())
+    }
+
+    /// Compares the store with the log, and records the result. Fails only if the feed has to end.
+    pub(super) fn compare(&self, period: Period) -> Result<()> {
+        let Monitor { writer, subscriptions, .. } = self;
+        writer.wants_comparison.store(false, Ordering::SeqCst);
+        let is_active = || !writer.interrupt.is_raised() && subscriptions.tenure() == Some(period.tenure);
+        let compare = || {
+            catch_unwind(AssertUnwindSafe(|| compare(writer, subscriptions, is_active)))
+                .unwrap_or_else(|payload| Err(describe_panic("the store", payload).into()))
+        };
+        let result = match writer.ingest.backend()?.check_appends() {
+            // Such a handle can neither keep a collection nor say that it has stopped any.
+            Err(error @ Error::Diverged { .. }) => return Err(error),
+            result => result.map_err(Into::into).and_then(|()| compare()),
+        };
+        if let Err(error) = &result {
+            self.check_running()?;
+            if let Some(error @ Error::CursorReset { stream, cursor }) = error.downcast_ref()
+                && (stream.id(), cursor) == (StreamId::ALL, &writer.cursor)
+            {
+                return Err(error.clone());
+            }
+            writer.reports.comparison_failed(&error.to_string());
+        }
+        let result = result.map_err(|error| error.to_string());
+        self.state.lock().schedule.record(period, result, Instant::now());
+        self.changed.notify_all();
+        Ok(())
+    }
+}

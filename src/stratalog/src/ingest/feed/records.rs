@@ -1,0 +1,101 @@
+//! The records that a feed appends. Each updates a missing ID, so it changes no row of any consumer.
+
+use super::extent::Extent;
+use super::position::RecordId;
+use super::reports::Reports;
+use crate::batch::AppendOptions;
+use crate::ingest::{Collection, Ingest, LogRecord, Operation, OperationRecord};
+use crate::{CollectionKey, Error, ErrorKind, Result, StreamId};
+
+/// The ID of the record at which `keep` anchors a collection's rows.
+const ANCHOR_ID: &str = "stratalog:keep";
+/// The cursor that keeps an unread dead letter from being purged, and makes it count as lag.
+const REVIEW_CURSOR: &str = "review";
+/// The key of the metadata that marks a dead letter, and names its feed.
+const LETTER_KEY: &str = "stratalog:cursor";
+const MAX_TEXT_CHARACTERS: usize = 1000;
+
+/// Returns whether any feed has appended the record as an anchor.
+pub(super) fn is_anchor(LogRecord { record, .. }: &LogRecord) -> bool {
+    record.id() == ANCHOR_ID && record.to_record() == OperationRecord::update(ANCHOR_ID)
+}
+
+/// Returns whether any feed has appended the record as a dead letter.
+pub(super) fn is_letter(LogRecord { record, .. }: &LogRecord) -> bool {
+    record.operation() == Operation::Update
+        && record.metadata().is_some_and(|metadata| metadata.iter().any(|(key, _)| key == LETTER_KEY))
+}
+
+/// Returns a durable record at the end of a collection that is not in the history of the record `lost`.
+///
+/// If the log with that history comes back, the collection therefore diverges again. At a record that both logs have, a deletion
+/// in either could get the kept rows erased.
+pub(super) fn new_anchor(ingest: &Ingest, extent: &Extent, lost: RecordId) -> Result<RecordId> {
+    let collection = ingest.collection(extent.id());
+    // While the store keeps failing, each attempt would otherwise leave another one.
+    let earlier = match collection.last_record() {
+        Err(Error::NotARecord { .. }) => None,
+        last => last?.filter(|last| is_anchor(last) && last.seq_id > lost.seq_id),
+    };
+    let anchor = match earlier {
+        Some(earlier) => RecordId::from(&earlier),
+        None => append(&collection, OperationRecord::update(ANCHOR_ID))?,
+    };
+    ingest.any_log().sync_through(anchor.seq_id)?;
+    Ok(anchor)
+}
+
+/// The collection that receives the dead letters of a feed.
+pub(super) struct DeadLetters {
+    collection: Collection,
+    feed: String,
+}
+
+impl DeadLetters {
+    pub(super) fn open(collection: Collection, feed: &str) -> Result<DeadLetters> {
+        collection.cursor(REVIEW_CURSOR).open()?;
+        Ok(DeadLetters { collection, feed: feed.to_owned() })
+    }
+
+    pub(super) fn id(&self) -> StreamId {
+        self.collection.id()
+    }
+
+    /// Stores a letter about a record that the store has rejected with `error`, or reports the letter if the log refuses it.
+    pub(super) fn post(
+        &self,
+        key: &CollectionKey,
+        entry: &LogRecord,
+        error: &str,
+        reports: &Reports,
+    ) -> Result<()> {
+        // Two feeds that reject each other's letters would otherwise never run out of them.
+        if is_letter(entry) {
+            return Ok(());
+        }
+        let name = key.name().map_or_else(|| key.to_string(), str::to_owned);
+        let letter = OperationRecord::update(format!("{}/{name}/{}", self.feed, entry.seq_id.0))
+            .document(format!("{error:.MAX_TEXT_CHARACTERS$}"))
+            .metadata_entry("id", format!("{:.MAX_TEXT_CHARACTERS$}", entry.record.id()))
+            .metadata_entry("collection", name)
+            .metadata_entry("seq_id", entry.seq_id.0.cast_signed())
+            .metadata_entry(LETTER_KEY, self.feed.as_str());
+        // Deleting the letters removes their cursor.
+        let cursor = self.collection.cursor(REVIEW_CURSOR).open();
+        match cursor.and_then(|_| append(&self.collection, letter.clone())) {
+            // A retry could wait for space that only this consumer can free.
+            Err(refusal) if refusal.kind() == ErrorKind::Retry && !refusal.is_unavailable() => {
+                reports.error(&format!("could not store the dead letter {letter:?}: {refusal}"));
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+}
+
+/// Appends a record whose loss in a restore does not keep the handle from writing.
+fn append(collection: &Collection, record: OperationRecord) -> Result<RecordId> {
+    let appended =
+        collection.append(([record], &AppendOptions { is_expendable: true, ..AppendOptions::default() }))?;
+    Ok(RecordId { offset: appended.first_log_offset, seq_id: appended.first_seq_id })
+}

@@ -1,0 +1,128 @@
+//! The rule by which a feed decides what to do with a collection.
+
+use super::extent::Extent;
+use super::position::{InvalidPosition, Position};
+use crate::Result;
+use crate::ingest::Ingest;
+
+/// The options that the rule depends on.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Rule {
+    pub(super) keeps_lost_records: bool,
+    pub(super) skips_purged: bool,
+}
+
+/// What the log says about a store's position.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// The store has no position.
+    Empty,
+    /// The log has the position's record, or had it before a purge or a deletion.
+    Known(Position),
+    /// The log has never had the position's record, or has lost it.
+    Lost(Position),
+    Invalid(InvalidPosition),
+}
+
+impl Standing {
+    /// Looks up the text that a store has returned as its position in each collection, with a few requests for all of them.
+    pub(super) fn of_all(ingest: &Ingest, texts: &[(&Extent, Option<&str>)]) -> Result<Vec<Standing>> {
+        let positions: Vec<_> =
+            texts.iter().map(|(extent, text)| (*extent, Position::parse(*text))).collect();
+        let anchors: Vec<_> = positions
+            .iter()
+            .filter_map(|(extent, position)| Some((*extent, position.clone().ok()??.anchor)))
+            .collect();
+        let mut are_known = Extent::have_records(ingest, &anchors)?.into_iter();
+        let standing = |(_, position)| match position {
+            Ok(None) => Standing::Empty,
+            Ok(Some(position)) if are_known.next() == Some(true) => Standing::Known(position),
+            Ok(Some(position)) => Standing::Lost(position),
+            Err(invalid) => Standing::Invalid(invalid),
+        };
+        Ok(positions.into_iter().map(standing).collect())
+    }
+
+    /// Returns the position if it is valid in this log.
+    pub(super) fn position(&self) -> Option<Position> {
+        if let Standing::Known(position) = self { Some(*position) } else { None }
+    }
+}
+
+/// What has to happen next.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Deliver the records after the position.
+    Continue,
+    /// Erase the rows, because the collection has been deleted.
+    Erase,
+    /// Continue on top of the rows of this lost position.
+    Keep(Position),
+    /// Move the position past this many purged records.
+    Skip(u64),
+    /// Change nothing until someone acts.
+    Stop(Obstacle),
+}
+
+/// The reason why a feed cannot make a collection equal to the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    Diverged,
+    /// The store needs this many records that the log has purged.
+    Purged(u64),
+    InvalidPosition(InvalidPosition),
+}
+
+impl Rule {
+    /// 1. A position names the last record that the store has applied.
+    /// 2. If the log has that record, the feed continues after it. If the log has deleted it, the feed erases the rows.
+    /// 3. Otherwise the collection has *diverged*. The feed changes nothing in it, not even for a deletion, and says so until
+    ///    someone acts. The other collections continue.
+    /// 4. The operator brings the right log or store back, or chooses once: `keep` continues on top of the rows, and `rebuild`
+    ///    erases them and delivers the collection again. `rebuild` refuses if the log has purged any of it.
+    /// 5. With `keep_lost_records`, the feed keeps by itself if the log has only lost a collection's newest records, as in an
+    ///    asynchronous failover.
+    pub(super) fn decide(self, standing: &Standing, extent: &Extent) -> Verdict {
+        let position = match *standing {
+            Standing::Empty => None,
+            Standing::Known(position) if position.anchor.offset <= extent.last_deleted => {
+                return Verdict::Erase;
+            }
+            Standing::Known(position) => Some(position),
+            Standing::Lost(lost)
+                if self.keeps_lost_records && extent.shared_with(lost) > extent.last_deleted =>
+            {
+                return Verdict::Keep(lost);
+            }
+            Standing::Lost(_) => return Verdict::Stop(Obstacle::Diverged),
+            Standing::Invalid(ref text) => return Verdict::Stop(Obstacle::InvalidPosition(text.clone())),
+        };
+        match extent.purged.offset.0.saturating_sub(extent.needed_after(position).0) {
+            0 => Verdict::Continue,
+            purged if self.skips_purged => Verdict::Skip(purged),
+            purged => Verdict::Stop(Obstacle::Purged(purged)),
+        }
+    }
+}
+
+impl Obstacle {
+    /// Says what has happened to a collection, and what to do about it.
+    pub(super) fn explain(&self, collection: &Extent) -> String {
+        match self {
+            Obstacle::Diverged => format!(
+                "collection {collection} has diverged: the store has records that the log lacks, so the log was restored or \
+                 replaced, or the store belongs to another log. Bring the right log or store back, or call the feed's keep to \
+                 continue on top of the store's rows, or its rebuild to erase them and deliver the collection again"
+            ),
+            Obstacle::Purged(records) => format!(
+                "the store lacks {records} records of collection {collection} that the log has purged; restore a backup of the \
+                 store that has them, or set skip_purged to accept missing and stale rows. If you can load all of its documents \
+                 again, delete the collection instead, which erases its rows"
+            ),
+            Obstacle::InvalidPosition(InvalidPosition(text)) => format!(
+                "the store has returned {text:?} as the position of collection {collection}; it must return the string that it \
+                 was given"
+            ),
+        }
+    }
+}
