@@ -6,7 +6,7 @@ use crate::failure::Failure;
 
 /// Clients refuse a log with any other version, even while they are running. The version therefore changes only if an older
 /// client would misbehave on the new schema. Correcting a function, or adding a table that such a client can ignore, keeps it.
-pub(crate) const VERSION: i32 = 1;
+pub(crate) const VERSION: i32 = 2;
 
 /// Checks the version of a log that is already open.
 pub(crate) fn check_version(found: i32) -> Result<(), Failure> {

@@ -59,6 +59,7 @@ CREATE TYPE stratalog.status AS ENUM (
     'log_wide_cursor',
     'diverged',
     'locked',
+    'deletion_waits',
     'not_empty',
     'too_many_attributes'
 );
@@ -237,7 +238,7 @@ begin
             item := check_move(state, stored, save.expected, known_offset_in(save.span, save.seq), is_forward => true);
             if item.status = 'done' then
                 moved := moved || row(state.id, save.cursor_name, item.log_offset, save.expected)::cursors;
-                if stored.name is null and state.settled_cursor = save.cursor_name then
+                if stored.name is null and is_unsettled_by(state, save.cursor_name) then
                     unsettled := unsettled || state.id;
                 end if;
                 item := make_outcome(
@@ -323,7 +324,8 @@ CREATE TABLE stratalog.collections (
     name bytea,
     stored_bytes bigint DEFAULT 0 NOT NULL,
     cursor_generation bigint DEFAULT 0 NOT NULL,
-    settled_cursor bytea DEFAULT '\x'::bytea NOT NULL
+    settled_cursor bytea DEFAULT '\x'::bytea NOT NULL,
+    notice_unix_micros bigint
 )
 WITH (fillfactor='50');
 
@@ -528,6 +530,8 @@ begin
         return result('offset_mismatch', state.next_offset);
     elsif start > state.next_offset and state.has_records then
         return result('not_empty');
+    elsif start > state.next_offset and has_waiting_deletion(state) then
+        return result('deletion_waits');
     end if;
     perform continue_collections(array[target], array[start], array[null::bytea]);
     return result('done', start);
@@ -543,6 +547,7 @@ CREATE FUNCTION stratalog.continue_collections(targets uuid[], starts bigint[], 
     AS $$
 declare
     moved_ids uuid[];
+    refused uuid[];
 begin
     -- A conflict locks the row even if it is not updated.
     with moved as (
@@ -551,6 +556,7 @@ begin
         on conflict (id) do update
         set next_offset = excluded.next_offset, purged_offset = excluded.purged_offset
         where not collections.has_records and collections.next_offset < excluded.next_offset
+            and not has_waiting_deletion(collections)
         returning id
     )
     select array_agg(id) into moved_ids from moved;
@@ -559,12 +565,13 @@ begin
     where id = any(moved_ids) and purged_offset > 0;
     update cursors set log_offset = (select purged_offset from collections where id = collection)
     where collection = any(moved_ids);
+    refused := array(select id from collections where id = any(targets) and (has_records or has_waiting_deletion(collections)));
     insert into cursors
     select id, cursor_name, purged_offset, cursor_generation
     from unnest(targets, cursor_names) positions (id, cursor_name) join collections using (id)
-    where cursor_name is not null and not has_records
+    where cursor_name is not null and id <> all(refused)
     on conflict do nothing;
-    return array(select id from collections where id = any(targets) and has_records);
+    return refused;
 end $$;
 
 
@@ -683,22 +690,37 @@ CREATE FUNCTION stratalog.delete_collections(target uuid, caller_id uuid, reques
     LANGUAGE plpgsql
     AS $$
 declare
+    state collections;
     results outcome[];
+    kept bytea[];
 begin
     if target is not null then
         -- The row must exist to record the new generation.
-        perform lock_collection(target);
+        state := lock_collection(target);
     end if;
     perform from collections where target is null or id = target order by id for no key update;
     results := load_results(caller_id, request);
     if results is not null then
         return results;
     end if;
+    if state.next_offset > 1 then
+        -- If the collection is deleted already, the cursors that it lacks have passed that deletion. The lock keeps a
+        -- cursor from being retired before its new row is visible.
+        kept := array(
+            select name from cursors log_wide
+            where collection = all_collections() and (state.deleted_offset < state.next_offset - 1
+                or exists (select from cursors own where own.collection = target and own.name = log_wide.name))
+            for key share of log_wide);
+    end if;
     delete from cursors where target is null or collection = target;
+    insert into cursors select target, name, state.next_offset - 1, state.cursor_generation + 2 from unnest(kept) name;
     delete from attributes where target is null or collection = target;
     update collections
     set purged_offset = next_offset - 1, has_records = false, cursor_generation = cursor_generation + 2,
-        name = null, deleted_offset = next_offset - 1, fork_offset = null
+        name = null, deleted_offset = next_offset - 1, fork_offset = null,
+        notice_unix_micros = case when cardinality(kept) > 0 then
+            coalesce(case when deleted_offset = next_offset - 1 then notice_unix_micros end, current_unix_micros())
+        end
     where target is null or id = target;
     return store_results(caller_id, request, result('done'));
 end $$;
@@ -732,6 +754,7 @@ begin
             else result('cursor_not_found', number => state.cursor_generation + 2) end;
         update collections set cursor_generation = cursor_generation + 2 where id = target;
         delete from cursors where collection = target and name = cursor_name;
+        perform update_notices(array[target]);
     end if;
     return store_results(caller_id, request, results);
 end $$;
@@ -980,7 +1003,7 @@ begin
     else
         with origin as (
             select next_offset, greatest(purged_offset, start - 1) as purged_offset, newest_unix_micros,
-                newest_log_micros, newest_seq, purged_offset as source_purged
+                newest_log_micros, newest_seq, purged_offset as source_purged, deleted_offset
             from collections where id = source
         ), copied_batches as (
             insert into batches
@@ -999,19 +1022,59 @@ begin
             select target, name, case
                 when log_offset < source_purged then log_offset else greatest(log_offset, purged_offset)
             end, state.cursor_generation
-            from cursors, origin where collection = source
+            from cursors, origin
+            -- A consumer of all collections has nothing of the fork yet, so it has to start at the fork's first record.
+            where collection = source and name <> all(array(select name from cursors where collection = all_collections()))
         )
         update collections
-        set next_offset = origin.next_offset, purged_offset = origin.purged_offset,
+        set next_offset = origin.next_offset, purged_offset = origin.purged_offset, deleted_offset = origin.deleted_offset,
             fork_offset = origin.next_offset - 1, newest_seq = origin.newest_seq,
             newest_unix_micros = origin.newest_unix_micros, newest_log_micros = origin.newest_log_micros,
             has_records = origin.purged_offset < origin.next_offset - 1, settled_cursor = '',
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
         from origin where id = target
         returning result('done', origin.next_offset - 1) into results;
+        perform update_notices(array[target]);
     end if;
     return store_results(caller_id, request, results);
 end $$;
+
+
+--
+-- Name: has_notice(bigint, bigint, bigint); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.has_notice(purged_offset bigint, deleted_offset bigint, cursor_offset bigint) RETURNS boolean
+    LANGUAGE sql IMMUTABLE
+    AS $$
+    select coalesce(cursor_offset between 1 and deleted_offset, purged_offset > deleted_offset)
+$$;
+
+
+--
+-- Name: has_waiting_deletion(stratalog.collections); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.has_waiting_deletion(state stratalog.collections) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+begin
+    return state.deleted_offset > 0 and exists (
+        select from cursors own
+        where own.collection = state.id and own.log_offset between 1 and state.deleted_offset
+            and exists (select from cursors where collection = all_collections() and name = own.name));
+end $$;
+
+
+--
+-- Name: is_unsettled_by(stratalog.collections, bytea); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.is_unsettled_by(state stratalog.collections, cursor_name bytea) RETURNS boolean
+    LANGUAGE sql IMMUTABLE
+    AS $$
+    select state.settled_cursor = cursor_name or not state.has_records and state.purged_offset > 0
+$$;
 
 
 --
@@ -1241,7 +1304,7 @@ declare
 begin
     if item.status = 'done' then
         perform store_cursors(array[row(target, cursor_name, upto, expected)::cursors],
-            case when stored.name is null and state.settled_cursor = cursor_name then array[target] end);
+            case when stored.name is null and is_unsettled_by(state, cursor_name) then array[target] end);
     end if;
     return array[item];
 end $$;
@@ -1843,7 +1906,9 @@ begin
     set next_offset = excluded.next_offset, newest_seq = excluded.newest_seq, purged_offset = excluded.purged_offset,
         newest_unix_micros = excluded.newest_unix_micros, newest_log_micros = excluded.newest_log_micros,
         has_records = excluded.purged_offset < excluded.next_offset - 1, name = excluded.name,
-        stored_bytes = excluded.stored_bytes, settled_cursor = excluded.settled_cursor;
+        stored_bytes = excluded.stored_bytes, settled_cursor = excluded.settled_cursor,
+        -- The records bring each consumer to the collection, where it finds its notice.
+        notice_unix_micros = case when excluded.next_offset = collections.next_offset then collections.notice_unix_micros end;
 end $$;
 
 
@@ -1858,7 +1923,8 @@ begin
     insert into cursors select * from unnest(moved)
     on conflict (collection, name) do update set log_offset = excluded.log_offset;
     if cardinality(unsettled) > 0 then
-        update collections set settled_cursor = '' where id = any(unsettled);
+        update collections set settled_cursor = '' where id = any(unsettled) and settled_cursor <> '';
+        perform update_notices(unsettled);
     end if;
 end $$;
 
@@ -1995,6 +2061,23 @@ $$;
 
 
 --
+-- Name: update_notices(uuid[]); Type: FUNCTION; Schema: stratalog; Owner: -
+--
+
+CREATE FUNCTION stratalog.update_notices(targets uuid[]) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+begin
+    update collections
+    set notice_unix_micros = case when notice_unix_micros is null then current_unix_micros() end
+    where id = any(targets) and not has_records and (notice_unix_micros is not null) <> exists (
+        select from cursors log_wide
+        where log_wide.collection = all_collections() and has_notice(purged_offset, deleted_offset,
+            (select log_offset from cursors own where own.collection = id and own.name = log_wide.name)));
+end $$;
+
+
+--
 -- Name: attributes; Type: TABLE; Schema: stratalog; Owner: -
 --
 
@@ -2104,12 +2187,12 @@ t	1798563532431404	1798563532432482	\\x766d	12185636355
 -- Data for Name: collections; Type: TABLE DATA; Schema: stratalog; Owner: -
 --
 
-COPY stratalog.collections (id, next_offset, newest_seq, purged_offset, deleted_offset, newest_unix_micros, newest_log_micros, has_records, fork_offset, name, stored_bytes, cursor_generation, settled_cursor) FROM stdin;
-ef6c35cd-6ef1-54c9-b122-1f41fcc51a4c	25	1798563532448268	21	0	1798563532489966	1798563532488898	t	\N	\\x7175657565	21012	0	\\x
-00000000-0000-0000-0000-000000000007	1001	1798563532610032	999	0	1798563532623149	1798563532622095	t	\N	\N	44	0	\\x
-72cb49a9-6634-55e9-a276-5223b77ca40f	14	1798563532443047	0	0	1798563532630718	1798563532629662	t	\N	\\x706170657273	20036	4	\\x
-3329f8f7-d3b0-53d8-894e-8a98770a2258	4	1798563532456013	3	3	1798563532485231	1798563532484163	f	\N	\N	0	2	\\x
-2b3a6d70-f454-50af-b1b6-0fe8be8d22e3	14	1798563532586786	6	0	1798563532580228	1798563532579230	t	12	\\x666f726b	20048	0	\\x
+COPY stratalog.collections (id, next_offset, newest_seq, purged_offset, deleted_offset, newest_unix_micros, newest_log_micros, has_records, fork_offset, name, stored_bytes, cursor_generation, settled_cursor, notice_unix_micros) FROM stdin;
+ef6c35cd-6ef1-54c9-b122-1f41fcc51a4c	25	1798563532448268	21	0	1798563532489966	1798563532488898	t	\N	\\x7175657565	21012	0	\\x	\N
+00000000-0000-0000-0000-000000000007	1001	1798563532610032	999	0	1798563532623149	1798563532622095	t	\N	\N	44	0	\\x	\N
+72cb49a9-6634-55e9-a276-5223b77ca40f	14	1798563532443047	0	0	1798563532630718	1798563532629662	t	\N	\\x706170657273	20036	4	\\x	\N
+3329f8f7-d3b0-53d8-894e-8a98770a2258	4	1798563532456013	3	3	1798563532485231	1798563532484163	f	\N	\N	0	2	\\x	\N
+2b3a6d70-f454-50af-b1b6-0fe8be8d22e3	14	1798563532586786	6	0	1798563532580228	1798563532579230	t	12	\\x666f726b	20048	0	\\x	\N
 \.
 
 
@@ -2136,8 +2219,8 @@ COPY stratalog.epochs (writer, number, log_micros) FROM stdin;
 -- Data for Name: metadata; Type: TABLE DATA; Schema: stratalog; Owner: -
 --
 
-COPY stratalog.metadata (version, log_id, is_migrated) FROM stdin;
-1	d3c47333-af26-4f4a-b553-364bb9d87a49	f
+COPY stratalog.metadata (version, log_id, is_migrated, min_seq) FROM stdin;
+2	d3c47333-af26-4f4a-b553-364bb9d87a49	f	0
 \.
 
 
@@ -2255,7 +2338,7 @@ CREATE INDEX batches_by_time ON stratalog.batches USING btree (log_micros);
 -- Name: collections_with_records; Type: INDEX; Schema: stratalog; Owner: -
 --
 
-CREATE INDEX collections_with_records ON stratalog.collections USING btree (settled_cursor) WHERE has_records;
+CREATE INDEX collections_with_records ON stratalog.collections USING btree (settled_cursor) WHERE (has_records OR (notice_unix_micros IS NOT NULL));
 
 
 --
