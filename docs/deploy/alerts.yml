@@ -87,6 +87,18 @@ groups:
             The status page and `stratalog cursors` name its collection. The consumer's own status has the error and the
             failing batch.
 
+      # A collection can stop without any lag.
+      - alert: StratalogCollectionsStopped
+        expr: stratalog_cursor_stopped_collections > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Errors have stopped {{ $value }} of the collections of cursor {{ $labels.name }}.
+          description: >-
+            The status page and `stratalog cursors` name the process that holds the lease. Its messages and its status give
+            the errors. No standby takes over, so fix the cause and restart that process.
+
       - alert: StratalogConsumerBehind
         expr: stratalog_cursor_lag_records{name!="stratalog.chroma.retention"} > 100000
         for: 15m

@@ -5,9 +5,10 @@ use std::path::Path;
 
 use stratalog::ingest::{CollectionInfo, CollectionStatus, Ingest};
 use stratalog::internal::{CHROMA_OWNER, CHROMA_RETENTION_CURSOR};
-use stratalog::{Error, LogOffset, StreamId, StreamName};
+use stratalog::{Cursor, Error, LogOffset, StreamId, StreamName};
 
 use crate::error::{CliError, log_argument};
+use crate::formatting::escape_control;
 use crate::output;
 
 /// The collection for records that do not specify one.
@@ -101,6 +102,21 @@ pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -
         _ => return Ok(()),
     };
     Err(Error::Invalid(message.to_owned()))
+}
+
+/// Returns whether the consumer of a log-wide cursor has yet to learn that the cursor's collection was deleted.
+pub(crate) fn is_at_deletion(log: &Ingest, cursor: &Cursor) -> stratalog::Result<bool> {
+    Ok(log.collection(cursor.stream).stats()?.is_deleted_at(cursor.log_offset)
+        && log.collection(StreamId::ALL).cursor(&cursor.name).get()?.is_some())
+}
+
+/// Returns the refusal to move or remove a cursor that [is at a deletion](is_at_deletion).
+pub(crate) fn waiting_deletion(collection: &StreamName, cursor: &str) -> CliError {
+    CliError::failed(format!(
+        "the consumer of cursor {cursor:?} has yet to learn that collection {} was deleted; after this command it \
+         never would, and its store would keep the deleted records",
+        escape_control(&spell(collection))
+    ))
 }
 
 /// Returns the status of a collection, or fails if it does not exist.

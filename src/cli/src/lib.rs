@@ -7,6 +7,7 @@ mod collection;
 mod commands;
 mod error;
 mod formatting;
+mod lease;
 mod log_directory;
 mod output;
 mod parquet;

@@ -18,6 +18,7 @@ tests:
       - {series: 'stratalog_cursor_lag_seconds{name="a"}', values: 2+0x20}
       - {series: 'stratalog_cursor_lag_seconds{name="compaction"}', values: 900+0x20}
       - {series: 'stratalog_cursor_lag_seconds{name="stratalog.chroma.retention"}', values: 3600+0x20}
+      - {series: 'stratalog_cursor_stopped_collections{name="a"}', values: 0+0x20}
       - {series: 'stratalog_uncompacted_age_seconds', values: 900+0x20}
       - {series: 'stratalog_abandoned_collections', values: 0+0x20}
       - {series: 'stratalog_sysdb_available', values: 1+0x20}
@@ -91,6 +92,25 @@ tests:
                 failing batch.
       - alertname: StratalogConsumerStuck
         eval_time: 16m
+        exp_alerts: []
+  # The holder of a lease has one stopped collection and no lag, until it is restarted.
+  - interval: 1m
+    input_series:
+      - {series: 'stratalog_cursor_lag_records{name="indexer"}', values: 0+0x10}
+      - {series: 'stratalog_cursor_lag_seconds{name="indexer"}', values: 0+0x10}
+      - {series: 'stratalog_cursor_stopped_collections{name="indexer"}', values: 0 1+0x5 0+0x3}
+    alert_rule_test:
+      - alertname: StratalogCollectionsStopped
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {name: indexer, severity: critical}
+            exp_annotations:
+              summary: Errors have stopped 1 of the collections of cursor indexer.
+              description: >-
+                The status page and `stratalog cursors` name the process that holds the lease. Its messages and its status give
+                the errors. No standby takes over, so fix the cause and restart that process.
+      - alertname: StratalogCollectionsStopped
+        eval_time: 7m
         exp_alerts: []
   # Retention has passed a cursor, on a backend that does not count the purged records.
   - interval: 1m

@@ -142,6 +142,21 @@ def test_stuck_tenant_is_named_until_it_is_consumed(page: Page, tmp_path: Path) 
         assert (page.text("#waiting").strip(), page.text("#lag output")) == ("none", "0 s")
 
 
+def test_holder_with_a_stopped_collection_and_no_lag_is_named(page: Page, tmp_path: Path) -> None:
+    def consume(tenant: stratalog.CollectionKey, records: stratalog.Records) -> None:
+        ingest.collection(tenant).cursor("indexer").advance(records[-1].seq_id)
+        raise stratalog.errors.PermanentError("no such tenant")
+
+    with service(tmp_path) as (ingest, url):
+        with ingest.subscribe_all(consume, "indexer", advance_cursor=False):
+            ingest.collection("notes").append([{"id": "a"}])
+            page.call("Page.navigate", url=url)
+            wait_for(lambda: "stopped 1 of the collections of consumer indexer" in page.text("#summary.error"))
+            assert all(f"process {os.getpid()} on " in page.text(part) for part in ["#summary", "#cursors"])
+            assert page.text("#waiting").strip() == "none"
+        wait_for(lambda: "nobody" in page.text("#cursors"))
+
+
 def test_consumer_that_has_lost_records_is_not_shown_as_caught_up(page: Page, tmp_path: Path) -> None:
     with service(tmp_path, STRATALOG_RETENTION__PAST_CURSORS__MAX_AGE_SECONDS="1") as (ingest, url):
         ingest.collection("notes").cursor("indexer").open()

@@ -4,11 +4,13 @@ use std::io::Write as _;
 use std::process::Child;
 use std::sync::Arc;
 use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
 
 use serde_json::Value;
 use servicekit::{Config, Service};
 use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::storage::SimulatedStorage;
+use stratalog::{PermanentError, Start, StreamId, SubscribeOptions};
 
 use crate::load::{changed_input_is_rejected, load_skips_what_its_id_has_stored, plain_ingest_appends};
 use crate::support::*;
@@ -37,6 +39,44 @@ on_service!(
     changed_input_is_rejected,
     concurrent_loads_write_each_record_once
 );
+
+#[test]
+fn waiting_deletion_is_skipped_only_on_request() {
+    let log = Ingest::ephemeral().unwrap();
+    log.collection(StreamId::ALL).cursor("indexer").open().unwrap();
+    crate::purge::waiting_deletion_is_skipped_only_on_request(&Service::with(log, Config::default()).url);
+}
+
+#[test]
+fn holder_of_a_lease_is_named_until_it_is_gone() {
+    let tmp = TestDir::new();
+    let service = Service::start(&tmp.path("log"));
+    let log = stratalog_client::connect(&service.url).unwrap();
+    let options = SubscribeOptions::from(Start::cursor("indexer")).lease_timeout(Duration::from_secs(1));
+    let all = log.subscribe_all(options, |_, _| Err(PermanentError::new("no such tenant").into())).unwrap();
+    append_lines(&log, "x", &numbered(0..1));
+    let text = |command: &str, log: &str| run(&format!("{command} --log {log}")).text();
+    let holder = format!("process {} on ", std::process::id());
+    for log in [&service.url, &tmp.arg("log")] {
+        testkit::wait_until("the holder is named", || {
+            let text = text("cursors", log);
+            text.contains(&format!("is held by {holder}")) && text.contains("STOPPED 1 of its collections")
+        });
+    }
+    let lease = &run(&format!("stat --json --log {}", service.url)).json()["log_wide_cursors"][0]["lease"];
+    assert_eq!([&lease["pid"], &lease["stopped_collections"]], [std::process::id(), 1]);
+
+    // Nobody renews the lease in a snapshot, as after a kill.
+    let copy = tmp.arg("copy");
+    run(&format!("snapshot --log {} {copy}", service.url)).success();
+    assert!(text("stat", &copy).contains(&format!("was last taken by {holder}")));
+    assert!(text("cursors", &copy).contains(&format!("is held by nobody, because {holder}")));
+
+    drop(all);
+    testkit::wait_until("the lease is free", || {
+        text("cursors", &service.url).contains("is held by nobody\n")
+    });
+}
 
 #[test]
 fn same_commands_work_on_directory() {

@@ -1,9 +1,10 @@
 //! A consumer of many collections, of which some are locked, corrupt or overrun.
 
 use std::sync::mpsc;
+use std::time::Duration;
 
 use stratalog::ingest::Ingest;
-use stratalog::{ErrorKind, Start, StreamId, SubscribeOptions, SubscriptionState};
+use stratalog::{ErrorKind, PermanentError, Start, StreamId, SubscribeOptions, SubscriptionState};
 use testkit::{TIMEOUT, spawn_with, wait_until};
 
 use crate::daemon::Daemon;
@@ -106,4 +107,32 @@ fn locked_collections_occupy_few_connections() {
     locks.commit();
     assert!(waiting <= 8, "{waiting} connections were waiting");
     locked.into_iter().for_each(|(id, last)| all.wait_for(id, last, TIMEOUT).unwrap());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn lease_is_renewed_while_the_description_of_its_holder_is_stuck() {
+    let schema = schema();
+    let ingest = open(&schema);
+    let options = SubscribeOptions::from(Start::cursor("c")).lease_timeout(Duration::from_secs(2));
+    let _all =
+        ingest.subscribe_all(options, |_, _| Err(PermanentError::new("no such tenant").into())).unwrap();
+    let observer = open(&schema);
+    let lease = || observer.admin().leases(&["c"]).unwrap().remove(0).unwrap();
+    let stopped = || lease().holder.map(|holder| holder.stopped_collections);
+    wait_until("the holder has described itself", || stopped() == Some(0));
+
+    let lock = Transaction::begin(&format!("lock table {schema}.attributes in exclusive mode"));
+    ingest.submit_embedding(A, &record("a")).unwrap();
+    let waiting = format!(
+        "select count(*) from pg_locks where relation = '{schema}.attributes'::regclass and not granted"
+    );
+    wait_until("the write is stuck", || sql(&address(), &waiting) != "0");
+    for _ in 0..3 {
+        let earlier = lease();
+        wait_until("the lease is renewed", || lease().is_renewed_since(&earlier));
+    }
+    assert_eq!(stopped(), Some(0));
+    lock.commit();
+    wait_until("the write has succeeded", || stopped() == Some(1));
 }

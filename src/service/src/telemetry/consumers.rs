@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
 use serde::Serialize;
-use stratalog::ingest::CollectionInfo;
-use stratalog::internal::{CHROMA_RETENTION_CURSOR, Lag};
+use stratalog::ingest::{CollectionInfo, Ingest};
+use stratalog::internal::{CHROMA_RETENTION_CURSOR, Lag, ObservedLease};
 use stratalog::{Cursor, LogOffset, StreamId};
 
 /// The maximum number of cursor names to report. Those with the least lag are combined under [`OTHER_CURSORS`].
@@ -29,6 +29,9 @@ pub(super) struct CursorStats {
     overrun_collection: Option<String>,
     /// Whether the cursor is log-wide, in which case the totals include the collections that lack it.
     log_wide: bool,
+    /// The lease, if the cursor is log-wide.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lease: Option<LeaseStats>,
 }
 
 impl CursorStats {
@@ -75,6 +78,22 @@ impl CursorStats {
         CursorStats::limit_names(consumers)
     }
 
+    /// Adds the leases of the log-wide cursors. Only a comparison with `previous` shows that a holder has died.
+    pub(super) fn add_leases(
+        cursors: &mut BTreeMap<String, CursorStats>,
+        previous: &BTreeMap<String, CursorStats>,
+        ingest: &Ingest,
+    ) -> stratalog::Result<()> {
+        let log_wide: Vec<_> = cursors.iter_mut().filter(|(_, stats)| stats.log_wide).collect();
+        let names: Vec<_> = log_wide.iter().map(|(name, _)| name.as_str()).collect();
+        let leases = ingest.admin().leases(&names)?;
+        for ((name, stats), lease) in log_wide.into_iter().zip(leases) {
+            let earlier = previous.get(name).and_then(|stats| stats.lease.as_ref()?.observed.as_ref());
+            stats.lease = Some(LeaseStats::new(lease.map(|lease| lease.after(earlier))));
+        }
+        Ok(())
+    }
+
     /// Keeps the names that have waited longest. Chroma's retention cursor has no age, but its many records must not
     /// count towards [`OTHER_CURSORS`], for which the alerts make no exception.
     fn limit_names(mut consumers: BTreeMap<&str, CursorStats>) -> BTreeMap<String, CursorStats> {
@@ -95,6 +114,33 @@ impl CursorStats {
             other.lag_seconds = other.lag_seconds.max(stats.lag_seconds);
         }
         totals
+    }
+}
+
+/// The lease of a log-wide cursor.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct LeaseStats {
+    pub(super) is_held: bool,
+    /// The process that holds the lease or has let it time out, if it has described itself.
+    host: Option<String>,
+    pid: Option<u32>,
+    /// The number of the holder's collections that an error has stopped, or 0 if there is no holder.
+    pub(super) stopped_collections: u64,
+    #[serde(skip)]
+    observed: Option<ObservedLease>,
+}
+
+impl LeaseStats {
+    fn new(observed: Option<ObservedLease>) -> Self {
+        let is_held = observed.as_ref().is_some_and(|lease| !lease.has_timed_out());
+        let holder = observed.as_ref().and_then(|lease| lease.holder.as_ref());
+        LeaseStats {
+            is_held,
+            host: holder.map(|holder| holder.host.clone()),
+            pid: holder.map(|holder| holder.pid),
+            stopped_collections: holder.filter(|_| is_held).map_or(0, |holder| holder.stopped_collections),
+            observed,
+        }
     }
 }
 

@@ -10,8 +10,10 @@ use std::{env, thread};
 
 use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, IngestOptions, OperationRecord, Subscriptions};
-use stratalog::internal::Incident;
-use stratalog::{Error, Options, SeqId, Start, StreamId, SubscribeOptions, SubscriptionState};
+use stratalog::internal::{Incident, LeaseHolder};
+use stratalog::{
+    Error, Options, PermanentError, SeqId, Start, StreamId, SubscribeOptions, SubscriptionState,
+};
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, sized, spawn_with, wait_until};
 use tokio::runtime::Runtime;
@@ -28,6 +30,10 @@ const LONG: Duration = Duration::from_hours(1);
 
 fn with_timeout(timeout: Duration) -> SubscribeOptions {
     SubscribeOptions::from(Start::cursor("c")).lease_timeout(timeout)
+}
+
+fn holder(ingest: &Ingest) -> Option<LeaseHolder> {
+    ingest.admin().leases(&["c"]).unwrap().remove(0)?.holder
 }
 
 /// A store that notices if two callbacks of a collection overlap, or if one skips a record.
@@ -167,12 +173,17 @@ fn changes_of_the_lease_are_logged() {
     });
     let store = Arc::new(Store::default());
     let old = store.subscribe(&connect(address), options.clone().id("old"));
-    let _new = store.subscribe(&connect(address), options.id("new"));
+    let ingest = connect(address);
+    wait_until("the holder has described itself", || holder(&ingest).is_some());
+    let _new = store.subscribe(&ingest, options.id("new"));
+    let named = format!("new stands by, because process {} on ", std::process::id());
+    wait_until("the holder is named", || CHANGES.lock().iter().any(|change| change.starts_with(&named)));
     drop(old);
-    wait_until("the takeover is logged", || CHANGES.lock().len() == 2);
+    wait_until("the takeover is logged", || CHANGES.lock().iter().any(|change| change.contains("has taken")));
     let changes = CHANGES.lock();
     assert!(
-        changes[0].starts_with("new stands by") && changes[1].starts_with("new has taken the lease"),
+        changes[0].starts_with("new stands by")
+            && changes[changes.len() - 1].starts_with("new has taken the lease"),
         "{changes:?}"
     );
 }
@@ -395,4 +406,64 @@ fn abandoned_lease_is_not_listed_and_blocks_nothing() {
     drop(waiting);
     assert!(other.retire_cursor("c").unwrap());
     assert!(!Arc::new(Store::default()).subscribe(&other, with_timeout(LONG)).is_standby());
+}
+
+/// Waits until the metrics say whether the lease is held, and how many of its holder's collections have stopped.
+#[track_caller]
+fn wait_for_lease(service: &TestServer, is_held: bool, stopped: u64) {
+    let status = service.status_address.unwrap();
+    wait_for_metric(status, "cursor_lease_held{name=\"c\"}", is_held.into());
+    wait_for_metric(status, "cursor_stopped_collections{name=\"c\"}", stopped);
+}
+
+fn subscribe_and_stop(ingest: &Ingest, timeout: Duration) -> Subscriptions {
+    // Such a consumer stays stopped if someone else advances its cursor.
+    let options = with_timeout(timeout).advance_cursor(false);
+    ingest.subscribe_all(options, |_, _| Err(PermanentError::new("no such tenant").into())).unwrap()
+}
+
+#[test]
+fn stopped_collections_of_the_holder_are_exported() {
+    let runtime = Runtime::new().unwrap();
+    let log = TestLog::new();
+    let service = runtime.block_on(TestServer::with_log(&log, enable_status));
+    let status = service.status_address.unwrap();
+    let ingest = connect(service.address);
+    let all = subscribe_and_stop(&ingest, LONG);
+    append(&ingest, "a");
+    let last = append(&ingest, "b");
+    wait_for_lease(&service, true, 2);
+    ingest.delete_log("a").unwrap();
+    connect(service.address).collection("b").cursor("c").advance(last).unwrap();
+    wait_for_metric(status, "cursor_lag_records{name=\"c\"}", 0);
+    wait_for_lease(&service, true, 1);
+
+    let page: serde_json::Value =
+        serde_json::from_str(http_get(status, "/status.json").split_once("\r\n\r\n").unwrap().1).unwrap();
+    let lease = &page["cursors"]["c"]["lease"];
+    assert_eq!(lease["pid"], std::process::id());
+    assert_eq!(lease["host"], holder(&ingest).unwrap().host);
+
+    let standby = Arc::new(Store::default()).subscribe(&connect(service.address), with_timeout(LONG));
+    drop(all);
+    wait_until("the successor has described itself", || {
+        holder(&ingest).is_some_and(|holder| holder.stopped_collections == 0)
+    });
+    drop(standby);
+    wait_for_lease(&service, false, 0);
+}
+
+#[test]
+fn holder_that_is_cut_off_times_out_in_the_metrics() {
+    let runtime = Runtime::new().unwrap();
+    let log = TestLog::new();
+    let service = runtime.block_on(TestServer::with_log(&log, enable_status));
+    let link = runtime.block_on(proxy::Link::to(service.address));
+    let _all = subscribe_and_stop(&connect(link.address), SHORT);
+    append(&connect(service.address), "a");
+    wait_for_lease(&service, true, 1);
+    link.cut();
+    wait_for_lease(&service, false, 0);
+    link.restore();
+    wait_for_lease(&service, true, 1);
 }

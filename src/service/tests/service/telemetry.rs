@@ -162,7 +162,9 @@ async fn lag_of_log_wide_cursor_includes_collections_that_lack_it() {
         metrics.contains(&format!("stratalog_cursor_lag_records{{name=\"indexer\"}} {lag}\n")),
         "{metrics}"
     );
-    let indexer = json!({ "collections": 4, "lag_records": lag, "lost_records": 0, "log_wide": true });
+    let lease = json!({ "is_held": false, "host": null, "pid": null, "stopped_collections": 0 });
+    let indexer =
+        json!({ "collections": 4, "lag_records": lag, "lost_records": 0, "log_wide": true, "lease": lease });
     let audit = json!({ "collections": 1, "lag_records": 10, "lost_records": 0, "log_wide": false });
     assert_eq!(cursors_on_page(), json!({ "audit": audit, "indexer": indexer }));
 
@@ -304,6 +306,7 @@ fn daemon_reports_recovery_writes_and_deletions() {
         metric(status, "log_bytes").unwrap_or(0).abs_diff(files.map(|file| file.len()).sum()) < 256
     });
 
+    client.collection(stratalog::StreamId::ALL).cursor("all").open().unwrap();
     let metrics = current_metrics(status);
     let mut types = BTreeSet::new();
     assert!(metrics.lines().filter(|line| line.starts_with("# TYPE")).all(|line| types.insert(line)));

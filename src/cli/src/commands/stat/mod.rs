@@ -10,7 +10,7 @@ use serde_json::json;
 use stratalog::ingest::{CollectionInfo, Ingest, IngestStatus};
 use stratalog::{Cursor, ErrorKind, StreamId};
 
-use super::cursors::{LogWideCursor, OldestBacklog};
+use super::cursors::{Deletions, LogWideCursor, OldestBacklog};
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity, table};
@@ -92,6 +92,9 @@ impl<'a> Report<'a> {
         let may_have_gaps = args.collections && status.copy_of.is_some();
         let names = Names::of(&collections);
         let lags = log.admin().lags(&status.cursors, &collections)?;
+        let deletions = Deletions::find(&status.cursors, &collections, &lags);
+        let mut log_wide_cursors = LogWideCursor::list(log, &status.cursors, &lags, &deletions, &names)?;
+        LogWideCursor::add_leases(&mut log_wide_cursors, log, false)?;
         let bytes_over_limit = match log.log().zip(args.max_disk_bytes) {
             Some((local, limit)) => Some(local.admin().disk_usage()?.log_bytes.saturating_sub(limit)),
             None => status.bytes_over_limit,
@@ -102,7 +105,7 @@ impl<'a> Report<'a> {
             readable: if may_have_gaps { count_readable(log, &collections)? } else { BTreeMap::new() },
             location: target.describe(log),
             oldest_backlog: OldestBacklog::of(&lags, &names),
-            log_wide_cursors: LogWideCursor::list(log, &status.cursors, &lags, &names)?,
+            log_wide_cursors,
             status,
             names,
             collections,
@@ -212,6 +215,9 @@ impl fmt::Display for Report<'_> {
         row(f, "cursors", count(status.cursors.len() as u64))?;
         for cursor in &self.log_wide_cursors {
             row(f, "log-wide", cursor.to_string())?;
+            if let Some(lease) = cursor.describe_lease() {
+                row(f, "lease", lease)?;
+            }
         }
         match self.bytes_over_limit {
             None => {}

@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use stratalog::ingest::{CollectionStatus, Ingest};
-use stratalog::{Cursor, Error, LogOffset, SeqId, StreamId, StreamName};
+use stratalog::{Cursor, Error, LogOffset, SeqId, StreamName};
 
 use super::Args;
 use super::consumer_file::LastRecord;
@@ -21,20 +21,31 @@ use crate::{collection, output};
 /// Returns the named cursor, or an unsaved one at the purge point if it does not exist. Refuses Chroma's.
 pub(super) fn load_cursor(
     log: &Ingest,
-    stream: StreamId,
+    stream: &StreamName,
     status: &CollectionStatus,
     name: &str,
 ) -> Result<Cursor, CliError> {
-    collection::check_not_chromas(log, &stream.into(), name)?;
+    collection::check_not_chromas(log, stream, name)?;
     let (seq_id, log_offset) = purge_point(status);
     let stored = log.collection(stream).cursors()?.into_iter().find(|cursor| cursor.name == name);
+    if let Some(stored) = &stored {
+        check_not_at_deletion(log, stream, stored)?;
+    }
     if stored.is_none() && status.purged_records() > 0 {
         let records = quantity(status.purged_records(), "purged record");
         output::note(format_args!(
             "the new cursor {name:?} starts after {records}, which it will never receive"
         ));
     }
-    Ok(stored.unwrap_or_else(|| Cursor::new(stream, name, seq_id, log_offset)))
+    Ok(stored.unwrap_or_else(|| Cursor::new(stream.id(), name, seq_id, log_offset)))
+}
+
+/// Refuses a cursor whose first advance would hide a deletion from the consumer of all collections that owns it.
+fn check_not_at_deletion(log: &Ingest, stream: &StreamName, cursor: &Cursor) -> Result<(), CliError> {
+    if collection::is_at_deletion(log, cursor)? {
+        return Err(collection::waiting_deletion(stream, &cursor.name).help("use another cursor"));
+    }
+    Ok(())
 }
 
 fn purge_point(status: &CollectionStatus) -> (SeqId, LogOffset) {
@@ -48,11 +59,15 @@ pub(super) fn persist_cursor(
     stream: &StreamName,
     cursor: &Cursor,
     last: Option<&LastRecord>,
-) -> stratalog::Result<()> {
+) -> Result<(), CliError> {
     let name = &cursor.name;
     let opened = log.collection(stream).cursor(name).open()?;
     if opened.seq_id < cursor.seq_id {
-        return Err(Error::CursorReset { stream: stream.clone(), cursor: name.clone() });
+        return Err(Error::CursorReset { stream: stream.clone(), cursor: name.clone() }.into());
+    }
+    // A deletion may have moved the cursor since it was loaded. A later one makes the next advance fail.
+    if opened != *cursor {
+        check_not_at_deletion(log, stream, &opened)?;
     }
     let Some(last) = last.filter(|last| last.seq_id > opened.seq_id) else { return Ok(()) };
     match log.collection(stream).cursor(name).advance(last.seq_id) {
@@ -63,7 +78,7 @@ pub(super) fn persist_cursor(
         )),
         // Retention has passed the cursor. The reader reports or skips the gap.
         Err(Error::Purged { .. }) => {}
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     }
     Ok(())
 }

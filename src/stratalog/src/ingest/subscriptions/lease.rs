@@ -12,16 +12,12 @@ use std::time::Duration;
 
 use crate::hub::{DEFAULT_LEASE_TIMEOUT, Interrupt, LEASE_TIMEOUTS, LeaseState};
 use crate::ingest::backend::{Backend, CursorState, CursorUpdate, cursor_state};
+use crate::ingest::holder::{Announcer, LEASE_CURSOR, LeaseHolder, TIMEOUT_KEY, read_timeout};
 use crate::log::cancellation::Cancellation;
 use crate::log::deferred::in_waker;
 use crate::pool::{Pool, Task};
 use crate::sync::{Instant, Mutex};
 use crate::{Error, Result, SeqId, StreamId};
-
-/// The name of the cursor.
-const HOLDER: &str = "holder";
-/// The attribute that has the holder's timeout in milliseconds, unless that is the default.
-const TIMEOUT_KEY: &str = "timeout";
 
 /// The interval at which a standby looks at the lease, and at which a failed request is repeated.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,6 +32,7 @@ pub(in crate::ingest) struct Lease {
     timeout: Duration,
     state: Mutex<State>,
     task: Task,
+    pub(super) announcer: Arc<Announcer>,
 }
 
 #[derive(Clone, Copy)]
@@ -78,19 +75,22 @@ impl Lease {
     /// Creates the lease of the log-wide cursor `name`. This makes no request.
     pub(super) fn new(backend: Arc<dyn Backend>, name: &str, timeout: Duration) -> Arc<Self> {
         let state = Mutex::new(State::Standby(None));
-        Arc::new(Lease { backend, stream: StreamId::lease_of(name), timeout, state, task: Task::default() })
+        let announcer = Announcer::new(Arc::clone(&backend), name);
+        let stream = StreamId::lease_of(name);
+        Arc::new(Lease { backend, stream, timeout, state, task: Task::default(), announcer })
     }
 
     /// Removes what the processes of a retired cursor have left of its lease.
     pub(in crate::ingest) fn remove(backend: &dyn Backend, name: &str) -> Result<()> {
+        LeaseHolder::remove(backend, name)?;
         let stream = StreamId::lease_of(name);
         if backend.attributes(stream)?.contains_key(TIMEOUT_KEY) {
             backend.set_attribute(stream, TIMEOUT_KEY, None)?;
         }
-        let CursorState { cursor: Some(_), generation } = cursor_state(backend, stream, HOLDER)? else {
+        let CursorState { cursor: Some(_), generation } = cursor_state(backend, stream, LEASE_CURSOR)? else {
             return Ok(());
         };
-        match backend.update_cursor(stream, HOLDER, CursorUpdate::Drop, generation) {
+        match backend.update_cursor(stream, LEASE_CURSOR, CursorUpdate::Drop, generation) {
             // The holder is still running, and releases the lease itself.
             Err(Error::CursorReset { .. }) => Ok(()),
             result => result.map(drop),
@@ -177,7 +177,7 @@ impl Lease {
             return Ok(());
         }
         if grant.is_in_doubt {
-            let CursorState { cursor, generation } = cursor_state(&*self.backend, self.stream, HOLDER)?;
+            let CursorState { cursor, generation } = cursor_state(&*self.backend, self.stream, LEASE_CURSOR)?;
             // No standby can have taken the lease yet, so it was this process that has changed the generation.
             let is_own = cursor.is_some() && grant.renewed_at.elapsed() < grant.timeout;
             if is_own && self.renew(Grant { generation, ..grant })? {
@@ -209,10 +209,10 @@ impl Lease {
 
     /// Looks at the lease, and takes it if it is free or its holder has been silent for too long.
     fn watch(&self, previous: Option<Sighting>) -> Result<()> {
-        let CursorState { cursor, generation } = cursor_state(&*self.backend, self.stream, HOLDER)?;
+        let CursorState { cursor, generation } = cursor_state(&*self.backend, self.stream, LEASE_CURSOR)?;
         // Several processes can create the cursor at once, so only a rollback takes the lease.
         if cursor.is_none() || generation % 2 == 0 {
-            let published = self.read_timeout()?;
+            let published = read_timeout(&*self.backend, self.stream)?;
             if cursor.is_some() || self.update(CursorUpdate::Advance(SeqId(0)), generation)?.is_some() {
                 self.take(generation, published)?;
             }
@@ -221,7 +221,7 @@ impl Lease {
         let mut sighting = Sighting::after(previous, generation);
         // No holder has a shorter timeout, and one that renews often never costs this request.
         if sighting.timeout.is_none() && sighting.silence >= *LEASE_TIMEOUTS.start() {
-            sighting.timeout = Some(self.read_timeout()?);
+            sighting.timeout = Some(read_timeout(&*self.backend, self.stream)?);
         }
         *self.state.lock() = State::Standby(Some(sighting));
         match sighting.timeout {
@@ -244,13 +244,6 @@ impl Lease {
         Ok(())
     }
 
-    fn read_timeout(&self) -> Result<Duration> {
-        let value = self.backend.attributes(self.stream)?.remove(TIMEOUT_KEY);
-        let timeout =
-            value.and_then(|value| str::from_utf8(&value).ok()?.parse().ok()).map(Duration::from_millis);
-        Ok(timeout.filter(|timeout| LEASE_TIMEOUTS.contains(timeout)).unwrap_or(DEFAULT_LEASE_TIMEOUT))
-    }
-
     fn publish_timeout(&self) -> Result<()> {
         let millis = self.timeout.as_nanos().div_ceil(1_000_000).to_string();
         let value = (self.timeout != DEFAULT_LEASE_TIMEOUT).then_some(millis.as_bytes());
@@ -259,7 +252,7 @@ impl Lease {
 
     /// Updates the cursor, and returns its new generation. Returns `None` if it does not have `generation`.
     fn update(&self, update: CursorUpdate, generation: u64) -> Result<Option<u64>> {
-        match self.backend.update_cursor(self.stream, HOLDER, update, generation) {
+        match self.backend.update_cursor(self.stream, LEASE_CURSOR, update, generation) {
             Ok(state) => Ok(Some(state.generation)),
             Err(Error::CursorReset { .. } | Error::CursorNotFound { .. }) => Ok(None),
             Err(error) => Err(error),
@@ -269,10 +262,13 @@ impl Lease {
     /// Stops contending, and frees the lease if this process holds it.
     fn release(self: &Arc<Self>) {
         self.task.join();
+        self.announcer.stop();
         let state = std::mem::replace(&mut *self.state.lock(), State::Standby(None));
         if let State::Held(grant) = state {
-            let remove =
-                || self.interrupt_after_stop().scope(|| self.update(CursorUpdate::Drop, grant.generation));
+            let remove = || {
+                let _ = self.interrupt_after_stop().scope(|| self.announcer.withdraw());
+                self.interrupt_after_stop().scope(|| self.update(CursorUpdate::Drop, grant.generation))
+            };
             // After a failure, the lease times out. The token of whoever has ended the delivery must not cause one.
             let _ = Cancellation::default().scope(remove);
         }

@@ -79,6 +79,11 @@ fn free_address_space() -> Option<u64> {
     Some(limit.saturating_sub(used_kib << 10))
 }
 
+/// Returns the name of this machine.
+pub(crate) fn host_name() -> Vec<u8> {
+    rustix::system::uname().nodename().to_bytes().to_vec()
+}
+
 /// Returns the maximum number of file descriptors that the process may open.
 pub(crate) fn max_descriptors() -> usize {
     // Miri does not support `getrlimit`.

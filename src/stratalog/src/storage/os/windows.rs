@@ -24,6 +24,10 @@ pub(crate) fn check_thread_memory() -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn host_name() -> Vec<u8> {
+    std::env::var_os("COMPUTERNAME").unwrap_or_default().into_encoded_bytes()
+}
+
 pub(crate) fn max_descriptors() -> usize {
     usize::MAX
 }
