@@ -22,6 +22,9 @@ use crate::failure::decode_error;
 use crate::query::{Param, Query, Response, get, get_u64, params, to_bigint, uuid};
 use crate::vacuum::DeletedBytes;
 
+/// The [last append](Store::last_append) of a handle that has made none. No log can lose it.
+pub(crate) const NO_APPEND: (StreamId, SeqId) = (StreamId::from_u128(0), SeqId(0));
+
 const COLLECTION: &str = "select *, seq_at(id, purged_offset) as purged_seq from collections where id = $1";
 /// Finds fully purged rows that were left behind, for example because the purging process exited.
 const RECLAIMABLE: &str = "
@@ -89,7 +92,7 @@ impl Store {
             waiting_reclaims: Mutex::default(),
             database,
             cache: Arc::default(),
-            last_append: Mutex::new((StreamId::from_u128(0), SeqId(0))),
+            last_append: Mutex::new(NO_APPEND),
             timeout,
         }
     }

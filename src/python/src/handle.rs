@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pyo3::prelude::*;
-use stratalog::ingest::{Ingest, PendingAppend, Subscriptions};
+use stratalog::ingest::{Feed, Ingest, PendingAppend, Subscriptions};
 use stratalog::internal::{AppendOptions, Cancellation};
 use stratalog::{Appended, StreamId};
 
@@ -29,16 +29,28 @@ pub(crate) struct Handle {
     inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
     /// The results of `subscribe_all`, by ID. Dropping one waits for its callbacks, which need the GIL.
     subscriptions: Mutex<HashMap<String, Arc<Subscriptions>>>,
+    /// The running feeds, for which the same holds.
+    feeds: Mutex<Vec<Arc<Feed>>>,
 }
 
 impl Handle {
     pub(crate) fn new(ingest: Ingest) -> PyResult<Arc<Self>> {
         let reads = Pool::new(MAX_READ_THREADS)?;
-        Ok(Arc::new(Handle { ingest, reads, inline: Mutex::default(), subscriptions: Mutex::default() }))
+        Ok(Arc::new(Handle {
+            ingest,
+            reads,
+            inline: Mutex::default(),
+            subscriptions: Mutex::default(),
+            feeds: Mutex::default(),
+        }))
     }
 
     pub(crate) fn subscriptions(&self) -> MutexGuard<'_, HashMap<String, Arc<Subscriptions>>> {
         self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn feeds(&self) -> MutexGuard<'_, Vec<Arc<Feed>>> {
+        self.feeds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the result of a call to `subscribe_all`, unless it has ended.
@@ -58,10 +70,13 @@ impl Handle {
         Ok(())
     }
 
-    /// Drops the results of `subscribe_all`, which have been ended. The caller must not hold the GIL.
+    /// Drops the results of `subscribe_all` and the feeds, whose delivery has ended. The caller must not hold the GIL.
     pub(crate) fn release_subscriptions(&self) {
         let all = std::mem::take(&mut *self.subscriptions());
         drop(all);
+        // Python may still refer to a feed, whose comparison may be in the store.
+        let feeds = std::mem::take(&mut *self.feeds());
+        feeds.iter().for_each(|feed| feed.unsubscribe());
     }
 
     /// Marks `stream` as having an inline subscription for as long as the result is alive.

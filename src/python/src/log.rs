@@ -8,7 +8,7 @@ use std::time::Duration;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use stratalog::ingest::{CollectionInfo, Ingest, IngestOptions, LogRecord};
+use stratalog::ingest::{Ingest, IngestOptions, LogRecord};
 use stratalog::internal::{Cancellation, PAGE_BYTES, PAGE_RECORDS};
 use stratalog::{Error, LogOffset, ProducerId, SeqId, Start, StreamId, StreamName, SubscriptionId};
 
@@ -33,15 +33,6 @@ pub(crate) struct Log(ProcessLocal<Arc<Handle>>);
 
 /// A stream's ID, name, newest SeqId, and first and next log offsets.
 type StreamTuple = (Uuid, Option<String>, u64, u64, u64);
-
-/// A collection's ID, name and last deleted log offset, and the SeqId and log offset of its purge point.
-type ExtentTuple = (Uuid, Option<String>, u64, u64, u64);
-
-fn extent_tuple(info: CollectionInfo) -> ExtentTuple {
-    let (seq_id, log_offset) =
-        info.status.purged.map_or((0, 0), |point| (point.seq_id.0, point.log_offset.0));
-    (Uuid(info.id), info.name, info.status.last_deleted.0, seq_id, log_offset)
-}
 
 #[pymethods]
 impl Log {
@@ -287,47 +278,6 @@ impl Log {
         self.handle()?.run(py, move |handle| Ok(handle.find_subscriptions(&id)?.is_standby()))
     }
 
-    /// Raises the error that has ended the delivery of `subscribe_all`, or that the whole log has.
-    fn check_running(&self, py: Python<'_>, id: String) -> PyResult<()> {
-        if self.is_closed()? {
-            return Err(exception(Error::Closed));
-        }
-        self.handle()?.run(py, move |handle| handle.find_subscriptions(&id)?.check_running())
-    }
-
-    /// Describes the given collections, whether they exist or not, or else all that exist.
-    fn extents(&self, py: Python<'_>, streams: Option<Vec<Stream>>) -> PyResult<Vec<ExtentTuple>> {
-        let collections = self.run(py, move |ingest| match streams {
-            Some(streams) => ingest.admin().describe(streams.iter().map(|stream| stream.0.id())),
-            None => ingest.collections(),
-        })?;
-        Ok(collections.into_iter().map(extent_tuple).collect())
-    }
-
-    /// Returns whether each SeqId is in the history of its collection.
-    fn are_in_history(&self, py: Python<'_>, positions: Vec<(Stream, u64)>) -> PyResult<Vec<bool>> {
-        let positions: Vec<_> =
-            positions.into_iter().map(|(stream, seq_id)| (stream.0.id(), SeqId(seq_id))).collect();
-        self.run(py, move |ingest| ingest.admin().are_in_history(&positions))
-    }
-
-    fn migrated_seq_id(&self, py: Python<'_>) -> PyResult<u64> {
-        self.run(py, |ingest| Ok(ingest.admin().migrated_seq_id()?.0))
-    }
-
-    /// Returns the log offset of a log-wide cursor in each collection that has it, or raises `CursorResetError`.
-    fn cursor_offsets(&self, py: Python<'_>, name: String) -> PyResult<Vec<(Uuid, u64)>> {
-        self.run(py, move |ingest| {
-            let cursors = ingest.status()?.cursors.into_iter().filter(|cursor| cursor.name == name);
-            let (log_wide, own): (Vec<_>, Vec<_>) =
-                cursors.partition(|cursor| cursor.stream == StreamId::ALL);
-            if log_wide.is_empty() {
-                return Err(Error::CursorReset { stream: StreamId::ALL.into(), cursor: name });
-            }
-            Ok(own.into_iter().map(|cursor| (Uuid(cursor.stream), cursor.log_offset.0)).collect())
-        })
-    }
-
     fn retire_cursor(&self, py: Python<'_>, name: String) -> PyResult<bool> {
         self.run_slow(py, move |ingest| ingest.retire_cursor(&name))
     }
@@ -508,7 +458,7 @@ impl Log {
         Ok(Log(ProcessLocal::new(Handle::new(ingest)?)))
     }
 
-    fn handle(&self) -> PyResult<&Arc<Handle>> {
+    pub(crate) fn handle(&self) -> PyResult<&Arc<Handle>> {
         self.0.get()
     }
 
@@ -545,7 +495,7 @@ impl Log {
 }
 
 /// Parses the time to wait for callbacks. During finalization, they can never return.
-fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
+pub(crate) fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     timeout(if interpreter::is_finalizing() { Some(0.0) } else { seconds })
 }
 

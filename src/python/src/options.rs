@@ -5,6 +5,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
 use stratalog::ingest;
+use stratalog::ingest::FeedOptions;
 use stratalog::internal::AppendOptions;
 use stratalog::{
     CollectionKey, CompactOptions, Condition, ConsumeError, Delivery, Durability, LogOffset, Options,
@@ -14,6 +15,7 @@ use stratalog_client::ClientOptions;
 
 use crate::callback::{self, Callback, Key};
 use crate::errors::{invalid_argument, unexpected_value};
+use crate::log::Stream;
 use crate::record::LogRecord;
 
 const SECONDS: &str = "a non-negative number of seconds";
@@ -220,6 +222,38 @@ where
         })?
         .set("lease_timeout", seconds, SubscribeOptions::lease_timeout)?
         .finish()
+}
+
+/// Parses the options of a feed, and makes it log its reports.
+pub(crate) fn for_feed(cursor: &Bound<'_, PyAny>, kwargs: &Bound<'_, PyDict>) -> PyResult<FeedOptions> {
+    let Start::Cursor(cursor) = start(cursor)? else {
+        return Err(unexpected_value("cursor", "the name of a cursor", cursor));
+    };
+    Parser::new(kwargs, FeedOptions::new(cursor).on_report(callback::report))?
+        .set("dead_letters", plain::<Option<Stream>>, |options, letters| {
+            letters.into_iter().fold(options, |options, letters| options.dead_letters(letters.0))
+        })?
+        .set("purge", plain, FeedOptions::purge)?
+        .set("skip_purged", plain, FeedOptions::skip_purged)?
+        .set("keep_lost_records", plain, FeedOptions::keep_lost_records)?
+        .set("max_batch_records", plain, FeedOptions::max_batch_records)?
+        .set("max_batch_bytes", plain, FeedOptions::max_batch_bytes)?
+        .set("linger", seconds, FeedOptions::linger)?
+        .set("lease_timeout", seconds, FeedOptions::lease_timeout)?
+        .set(
+            "intervals",
+            |value| optional(value, intervals),
+            |options, intervals| {
+                intervals
+                    .into_iter()
+                    .fold(options, |options, (idle, min)| options.comparison_intervals(idle, min))
+            },
+        )?
+        .finish()
+}
+
+fn intervals(pair: &Bound<'_, PyAny>) -> PyResult<(Duration, Duration)> {
+    Ok((seconds(&pair.get_item(0)?)?, seconds(&pair.get_item(1)?)?))
 }
 
 pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {

@@ -16,6 +16,7 @@ pub mod pull;
 pub mod records;
 pub mod shared_syncs;
 pub mod skips;
+pub mod store;
 pub mod takeover;
 #[cfg(unix)]
 pub mod unprivileged;

@@ -68,11 +68,17 @@ impl Monitor {
         self.subscriptions.tenure().map(|tenure| Period { tenure, invalidations })
     }
 
-    /// Fails with the reason why the feed has ended, or is about to. That is [`Error::Closed`] if it has been unsubscribed.
+    /// Fails with the reason why the feed has ended, or is about to.
     pub(super) fn check_running(&self) -> Result<()> {
         let delivery = self.check_delivery();
         // Ending the feed ends its delivery too, so the reason is read last.
-        self.state.lock().reason.clone().map_or(delivery, |reason| reason.and(Err(Error::Closed)))
+        match self.state.lock().reason.clone() {
+            None => delivery,
+            Some(Ok(())) => {
+                Err(Error::Invalid("the feed has been unsubscribed; start another one".to_owned()))
+            }
+            Some(failure) => failure,
+        }
     }
 
     fn check_delivery(&self) -> Result<()> {

@@ -1,0 +1,156 @@
+//! The histories that the checker runs.
+
+use fastrand::Rng;
+
+/// The names of the collections. Events refer to them by index.
+pub(super) const COLLECTIONS: [&str; 3] = ["a", "b", "c"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Event {
+    /// Upserts a row of a collection. This also creates a deleted collection again.
+    Upsert(usize, char),
+    DeleteRow(usize, char),
+    /// Appends a record that the store rejects.
+    AppendBad(usize),
+    Delete(usize),
+    Fork {
+        source: usize,
+        target: usize,
+    },
+    /// Purges the records that the feed has consumed.
+    Purge(usize),
+    StartFeed,
+    StopFeed,
+    /// Makes something happen once the store has passed this many more points of its work on a collection.
+    Interrupt(usize, u32, Interruption),
+    BackUpStore,
+    /// Restores the store's backup, or empties the store if there is none.
+    RestoreStore,
+    BackUpLog,
+    /// Restores the log's backup, if there is one.
+    RestoreLog,
+    /// Replaces the log with a new one.
+    ReplaceLog,
+    /// Swaps the log with the one that was last restored over or replaced.
+    ReturnLog,
+    /// Keeps all collections that have diverged.
+    Keep,
+    /// Rebuilds each collection that has diverged.
+    Rebuild,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interruption {
+    /// The store refuses every call until the feed has been dropped.
+    Kill,
+    BackUpStore,
+    RestoreStore,
+}
+
+/// The options of the store and the feed, and what happens to them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct History {
+    pub(super) has_transactions: bool,
+    pub(super) has_dead_letters: bool,
+    pub(super) keeps_lost_records: bool,
+    pub(super) batch_records: usize,
+    pub(super) events: Vec<Event>,
+}
+
+impl History {
+    /// Returns every history that has `len` events after the log and the store have been backed up and have moved on.
+    pub(super) fn all(len: u32) -> impl Iterator<Item = History> {
+        use Event::*;
+        const START: [Event; 7] = [
+            StartFeed,
+            Upsert(0, 'x'),
+            Upsert(0, 'y'),
+            BackUpLog,
+            BackUpStore,
+            DeleteRow(0, 'x'),
+            Upsert(1, 'z'),
+        ];
+        const EVENTS: [Event; 16] = [
+            Upsert(0, 'z'),
+            Upsert(1, 'x'),
+            AppendBad(0),
+            Delete(0),
+            Delete(1),
+            Fork { source: 0, target: 2 },
+            Purge(0),
+            StopFeed,
+            BackUpStore,
+            RestoreStore,
+            BackUpLog,
+            RestoreLog,
+            ReplaceLog,
+            ReturnLog,
+            Keep,
+            Rebuild,
+        ];
+        (0..2 * EVENTS.len().pow(len)).map(move |number| {
+            let chosen = (0..len).map(|digit| EVENTS[number / 2 / EVENTS.len().pow(digit) % EVENTS.len()]);
+            let events = START.into_iter().chain(chosen).collect();
+            History { has_transactions: number % 2 == 0, batch_records: 2, events, ..History::default() }
+        })
+    }
+
+    /// Returns a history with up to three faults, each of which restores or replaces the store or the log.
+    pub(super) fn random(seed: u64) -> History {
+        let mut rng = Rng::with_seed(seed);
+        let mut events = Vec::from_iter((0..rng.usize(6..24)).map(|_| ordinary_event(&mut rng)));
+        for _ in 0..rng.usize(..=3) {
+            let at = rng.usize(events.len() / 3..=events.len());
+            let (backup, fault) = match rng.u8(..10) {
+                0..=3 => (Event::BackUpLog, Event::RestoreLog),
+                4 => (Event::BackUpLog, Event::ReplaceLog),
+                5 | 6 => (Event::BackUpLog, Event::ReturnLog),
+                7 | 8 => (Event::BackUpStore, Event::RestoreStore),
+                _ => (Event::BackUpStore, interrupt(&mut rng, Interruption::RestoreStore)),
+            };
+            events.insert(at, fault);
+            if rng.bool() {
+                events.insert(
+                    rng.usize(at + 1..=events.len()),
+                    if rng.bool() { Event::Keep } else { Event::Rebuild },
+                );
+            }
+            events.insert(rng.usize(..=at), backup);
+        }
+        if rng.u8(..4) > 0 {
+            events.insert(0, Event::StartFeed);
+        }
+        History {
+            has_transactions: rng.bool(),
+            has_dead_letters: rng.bool(),
+            keeps_lost_records: rng.u8(..3) == 0,
+            batch_records: rng.usize(1..4),
+            events,
+        }
+    }
+}
+
+fn ordinary_event(rng: &mut Rng) -> Event {
+    let id = rng.char('x'..='z');
+    match rng.u8(..40) {
+        0..=14 => Event::Upsert(collection(rng), id),
+        15..=17 => Event::DeleteRow(collection(rng), id),
+        18 => Event::AppendBad(collection(rng)),
+        19..=23 => Event::Delete(collection(rng)),
+        24..=26 => Event::Fork { source: rng.usize(..2), target: rng.usize(1..3) },
+        27..=29 => Event::Purge(collection(rng)),
+        30..=34 => Event::StartFeed,
+        35 | 36 => Event::StopFeed,
+        37 | 38 => interrupt(rng, Interruption::Kill),
+        _ => interrupt(rng, Interruption::BackUpStore),
+    }
+}
+
+fn interrupt(rng: &mut Rng, interruption: Interruption) -> Event {
+    Event::Interrupt(collection(rng), rng.u32(..12), interruption)
+}
+
+/// Prefers the first collection, so that its events combine, and leaves the last one free to become a fork.
+fn collection(rng: &mut Rng) -> usize {
+    [0, 0, 0, 0, 1, 1, 1, 2][rng.usize(..8)]
+}

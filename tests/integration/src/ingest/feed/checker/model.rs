@@ -1,0 +1,45 @@
+//! What a log's history calls for, in terms that share nothing with the feed's positions.
+//!
+//! Each record that upserts has a document that no other record has, in any history. A row's document therefore names the
+//! record that has written it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One collection of one log. A backup of the log has a copy.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Model {
+    /// The document of each row that the store should have.
+    pub(super) rows: BTreeMap<String, String>,
+    /// The documents that the collection has had or kept since it was last deleted.
+    pub(super) documents: BTreeSet<String>,
+    /// The documents that a deletion of this collection has removed.
+    pub(super) deleted: BTreeSet<String>,
+    /// The last log offset that is accounted for. Any later record is one that the feed has appended.
+    pub(super) last_offset: u64,
+    pub(super) has_bad_record: bool,
+    /// Whether the collection is a fork whose source had purged records, so that no store can get them.
+    pub(super) was_born_purged: bool,
+    pub(super) is_kept: bool,
+}
+
+impl Model {
+    pub(super) fn upsert(&mut self, id: char, document: String) {
+        self.rows.insert(id.to_string(), document.clone());
+        self.documents.insert(document);
+    }
+
+    pub(super) fn delete(&mut self) {
+        let Model { mut deleted, documents, last_offset, .. } = std::mem::take(self);
+        deleted.extend(documents);
+        *self = Model { deleted, last_offset, ..Model::default() };
+    }
+
+    pub(super) fn fork(&self, is_purged: bool) -> Model {
+        Model { deleted: BTreeSet::new(), was_born_purged: is_purged, is_kept: false, ..self.clone() }
+    }
+
+    pub(super) fn keep(&mut self, documents: impl IntoIterator<Item = String>) {
+        self.documents.extend(documents);
+        self.is_kept = true;
+    }
+}

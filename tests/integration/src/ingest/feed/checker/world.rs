@@ -1,0 +1,362 @@
+//! Runs one history on a real feed and a real log, and checks the properties.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use stratalog::ingest::{Collection, Feed, FeedOptions, Ingest, IngestOptions, OperationRecord, StoreResult};
+use stratalog::storage::MemoryStorage;
+use stratalog::{Error, LogOffset, StreamId, SubscriptionState};
+use testkit::store::{BAD_DOCUMENT, MemoryStore, Point, Table, Tables};
+use testkit::{TIMEOUT, small_options};
+
+use super::history::{COLLECTIONS, Event, History, Interruption};
+use super::model::Model;
+
+type Models = [Model; COLLECTIONS.len()];
+
+/// How a history has ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Passed,
+    /// A property was violated after a store without transactions had been restored during a call.
+    RestoredDuringCall,
+    /// A property was violated after the log had lost records, and a store without transactions had half a write.
+    LostHalfWritten,
+    Violated(String),
+}
+
+pub(super) fn run(history: &History) -> Outcome {
+    let mut world = World::new(history);
+    let result =
+        history.events.iter().try_for_each(|event| world.apply(*event)).and_then(|()| world.check_end());
+    let watch = world.watch.lock();
+    match result.err().or_else(|| watch.violation.clone()) {
+        None => Outcome::Passed,
+        Some(_) if !history.has_transactions && watch.was_restored_during_call => Outcome::RestoredDuringCall,
+        Some(_) if !history.has_transactions && watch.was_half_written && world.has_log_fault => {
+            Outcome::LostHalfWritten
+        }
+        Some(violation) => Outcome::Violated(violation),
+    }
+}
+
+/// What the store's hook shares with the events.
+#[derive(Default)]
+struct Watch {
+    /// The model of the log that is open.
+    models: Models,
+    store_backup: Tables,
+    /// The collection, the number of points that remain, and what then happens.
+    interruption: Option<(StreamId, u32, Interruption)>,
+    is_killed: bool,
+    is_rebuilding: bool,
+    was_restored: bool,
+    was_restored_during_call: bool,
+    was_half_written: bool,
+    violation: Option<String>,
+}
+
+impl Watch {
+    fn reach(&mut self, store: &MemoryStore, point: Point, id: StreamId) -> StoreResult {
+        match self.interruption {
+            Some((target, 0, interruption)) if target == id => self.interrupt(store, point, interruption),
+            Some((target, points, interruption)) if target == id => {
+                self.interruption = Some((id, points - 1, interruption))
+            }
+            _ => {}
+        }
+        if self.is_killed {
+            self.was_half_written |= point == Point::Midway;
+            return Err("the feed has been killed".into());
+        }
+        if point == Point::Erase && !self.is_rebuilding {
+            self.check_erasure(&store.table(id), id);
+        }
+        Ok(())
+    }
+
+    fn interrupt(&mut self, store: &MemoryStore, point: Point, interruption: Interruption) {
+        self.interruption = None;
+        match interruption {
+            Interruption::Kill => self.is_killed = true,
+            Interruption::BackUpStore => {
+                self.was_half_written |= point == Point::Midway;
+                self.store_backup = store.back_up();
+            }
+            Interruption::RestoreStore => {
+                self.was_restored_during_call |= !matches!(point, Point::Open | Point::Closed);
+                self.restore(store);
+            }
+        }
+    }
+
+    fn restore(&mut self, store: &MemoryStore) {
+        self.was_restored = true;
+        store.restore(&self.store_backup);
+    }
+
+    /// No row may be erased without a deletion that has followed it.
+    fn check_erasure(&mut self, table: &Table, id: StreamId) {
+        let index = COLLECTIONS.iter().position(|name| StreamId::named(name) == id).unwrap();
+        if let Some(document) =
+            documents(table).values().find(|document| !self.models[index].deleted.contains(*document))
+        {
+            self.violation.get_or_insert(format!("record {document} was erased from {}", COLLECTIONS[index]));
+        }
+    }
+}
+
+struct World<'a> {
+    history: &'a History,
+    feed: Option<Feed>,
+    ingest: Ingest,
+    storage: MemoryStorage,
+    store: Arc<MemoryStore>,
+    watch: Arc<Mutex<Watch>>,
+    log_backup: Option<(MemoryStorage, Models)>,
+    displaced_log: Option<(MemoryStorage, Models)>,
+    has_log_fault: bool,
+    next_document: u32,
+}
+
+impl<'a> World<'a> {
+    fn new(history: &'a History) -> Self {
+        let storage = MemoryStorage::with_system_clock();
+        let store = MemoryStore::new(history.has_transactions);
+        let watch = Arc::new(Mutex::new(Watch::default()));
+        let shared = Arc::clone(&watch);
+        store.set_hook(move |store, point, id| shared.lock().reach(store, point, id));
+        World {
+            history,
+            feed: None,
+            ingest: open(&storage),
+            storage,
+            store,
+            watch,
+            log_backup: None,
+            displaced_log: None,
+            has_log_fault: false,
+            next_document: 0,
+        }
+    }
+
+    fn collection(&self, index: usize) -> Collection {
+        self.ingest.collection(COLLECTIONS[index])
+    }
+
+    fn apply(&mut self, event: Event) -> Result<(), String> {
+        match event {
+            Event::Upsert(index, id) => {
+                self.next_document += 1;
+                let document = self.next_document.to_string();
+                self.watch.lock().models[index].upsert(id, document.clone());
+                self.append(index, OperationRecord::upsert(id).document(document));
+            }
+            Event::DeleteRow(index, id) => {
+                self.watch.lock().models[index].rows.remove(&id.to_string());
+                self.append(index, OperationRecord::delete(id));
+            }
+            Event::AppendBad(index) => {
+                self.watch.lock().models[index].has_bad_record = true;
+                self.append(index, OperationRecord::upsert("w").document(BAD_DOCUMENT));
+            }
+            Event::Delete(index) => {
+                self.watch.lock().models[index].delete();
+                self.collection(index).delete().unwrap();
+            }
+            Event::Fork { source, target } => self.fork(source, target),
+            Event::Purge(index) => _ = self.ingest.purge_log(COLLECTIONS[index]).unwrap(),
+            Event::StartFeed => self.start_feed(),
+            Event::StopFeed => self.feed = None,
+            Event::Interrupt(index, points, interruption) => {
+                self.watch.lock().interruption = Some((self.collection(index).id(), points, interruption));
+            }
+            Event::BackUpStore => self.watch.lock().store_backup = self.store.back_up(),
+            Event::RestoreStore => self.watch.lock().restore(&self.store),
+            Event::BackUpLog => {
+                let backup = MemoryStorage::with_system_clock();
+                self.ingest.log().unwrap().snapshot_to(&backup).unwrap();
+                self.log_backup = Some((backup, self.watch.lock().models.clone()));
+            }
+            Event::RestoreLog => {
+                let copy =
+                    self.log_backup.as_ref().map(|(backup, models)| (backup.copy().unwrap(), models.clone()));
+                self.switch_log(copy);
+            }
+            Event::ReplaceLog => {
+                self.switch_log(Some((MemoryStorage::with_system_clock(), Models::default())))
+            }
+            Event::ReturnLog => {
+                let displaced = self.displaced_log.take();
+                self.switch_log(displaced);
+            }
+            Event::Keep | Event::Rebuild => self.resolve(event)?,
+        }
+        self.settle()?;
+        self.note_keeps(self.history.keeps_lost_records)
+    }
+
+    fn append(&self, index: usize, record: OperationRecord) {
+        self.watch.lock().models[index].last_offset += 1;
+        self.collection(index).append([record]).unwrap();
+    }
+
+    fn fork(&self, source: usize, target: usize) {
+        let source_status = self.collection(source).stats().unwrap();
+        let has_source = source_status.log_offsets.end.previous() > source_status.last_deleted;
+        let mut watch = self.watch.lock();
+        if has_source && source != target && watch.models[target].last_offset == 0 {
+            watch.models[target] = watch.models[source].fork(source_status.purged_records() > 0);
+            drop(watch);
+            self.collection(source).fork(COLLECTIONS[target], LogOffset(1)).unwrap();
+        }
+    }
+
+    fn start_feed(&mut self) {
+        self.feed = None;
+        // Only the first comparison starts by itself.
+        let never = Duration::from_hours(1);
+        let mut options = FeedOptions::new("feed")
+            .max_batch_records(self.history.batch_records)
+            .keep_lost_records(self.history.keeps_lost_records)
+            .comparison_intervals(never, never);
+        if self.history.has_dead_letters {
+            options = options.dead_letters("letters");
+        }
+        let feed = self.ingest.feed(Arc::clone(&self.store), options).unwrap();
+        while !feed.wait_until_compared(Duration::from_millis(1)).unwrap_or(true) {}
+        self.feed = Some(feed);
+    }
+
+    fn switch_log(&mut self, next: Option<(MemoryStorage, Models)>) {
+        let Some((storage, models)) = next else { return };
+        let was_running = self.feed.take().is_some();
+        self.ingest.close().unwrap();
+        self.ingest = open(&storage);
+        let models = std::mem::replace(&mut self.watch.lock().models, models);
+        self.displaced_log = Some((std::mem::replace(&mut self.storage, storage), models));
+        self.has_log_fault = true;
+        if was_running {
+            self.start_feed();
+        }
+    }
+
+    /// Acts as the operator, who starts a feed if none is running.
+    fn resolve(&mut self, choice: Event) -> Result<(), String> {
+        if self.feed.is_none() {
+            self.apply(Event::StartFeed)?;
+        }
+        let Some(feed) = &self.feed else { return Ok(()) };
+        let diverged =
+            feed.diverged().map_err(|error| format!("cannot list the diverged collections: {error}"))?;
+        let interruption = self.watch.lock().interruption;
+        for collection in diverged {
+            let is_purged = self.ingest.collection(&collection).stats().unwrap().purged_records() > 0;
+            self.watch.lock().is_rebuilding = choice == Event::Rebuild && !is_purged;
+            let result =
+                if choice == Event::Keep { feed.keep([&collection]) } else { feed.rebuild([&collection]) };
+            self.watch.lock().is_rebuilding = false;
+            let must_refuse = choice == Event::Rebuild && is_purged;
+            let is_interrupted = interruption.is_some() && self.watch.lock().interruption.is_none();
+            match result {
+                _ if is_interrupted => break,
+                Ok(1) if !must_refuse => {}
+                Err(error) if must_refuse && matches!(error.downcast_ref(), Some(Error::Invalid(_))) => {}
+                result => return Err(format!("{choice:?} of {collection} has returned {result:?}")),
+            }
+        }
+        if choice == Event::Keep {
+            self.note_keeps(true)?;
+        }
+        Ok(())
+    }
+
+    /// Accounts for the records that `keep` has appended. `is_allowed` says whether the feed may have kept anything.
+    fn note_keeps(&self, is_allowed: bool) -> Result<(), String> {
+        for (index, name) in COLLECTIONS.into_iter().enumerate() {
+            let last_offset = self.collection(index).next_log_offset().unwrap().previous().0;
+            let model = &mut self.watch.lock().models[index];
+            if last_offset > model.last_offset {
+                if !is_allowed {
+                    return Err(format!("{name} was kept without consent"));
+                }
+                model.last_offset = last_offset;
+                model.keep(documents(&self.store.table(name)).into_values());
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets a running feed do all that it can, and drops it if it is killed meanwhile.
+    fn settle(&mut self) -> Result<(), String> {
+        let Some(feed) = &self.feed else { return Ok(()) };
+        let start = Instant::now();
+        let mut settled = None;
+        while !self.watch.lock().is_killed {
+            feed.compare_now().unwrap();
+            let listed = feed.status().unwrap();
+            let is_still = listed
+                .iter()
+                .all(|entry| matches!(entry.state, SubscriptionState::Stopped | SubscriptionState::Diverged));
+            // The store may have been restored since that comparison.
+            let content = is_still.then(|| (self.store.back_up(), self.watch.lock().interruption.is_some()));
+            if is_still && content == settled {
+                return Ok(());
+            }
+            if start.elapsed() > TIMEOUT {
+                return Err(format!("the feed never settles: {listed:?}"));
+            }
+            if !is_still {
+                thread::sleep(Duration::from_micros(500));
+            }
+            settled = content;
+        }
+        self.feed = None;
+        self.watch.lock().is_killed = false;
+        Ok(())
+    }
+
+    /// Lets the feed run undisturbed, and checks that each collection is equal to the log or listed for a good reason.
+    fn check_end(&mut self) -> Result<(), String> {
+        self.watch.lock().interruption = None;
+        if self.feed.is_none() {
+            self.apply(Event::StartFeed)?;
+        }
+        let feed = self.feed.as_ref().unwrap();
+        let states: BTreeMap<_, _> =
+            feed.status().unwrap().iter().map(|entry| (entry.collection.id(), entry.state)).collect();
+        let diverged: BTreeSet<_> = feed.diverged().unwrap().iter().map(stratalog::StreamName::id).collect();
+        let watch = self.watch.lock();
+        for (name, model) in COLLECTIONS.into_iter().zip(&watch.models) {
+            let id = StreamId::named(name);
+            let is_purged = self.ingest.collection(id).stats().unwrap().purged_records() > 0;
+            let may_lack_purged =
+                is_purged && (model.was_born_purged || watch.was_restored || self.has_log_fault);
+            let stored = documents(&self.store.table(id));
+            let is_right = match states.get(&id) {
+                None => !diverged.contains(&id) && (stored == model.rows || model.is_kept),
+                Some(SubscriptionState::Diverged) => self.has_log_fault && diverged.contains(&id),
+                Some(_) => may_lack_purged || model.has_bad_record && !self.history.has_dead_letters,
+            };
+            if !is_right {
+                return Err(format!(
+                    "{name} is listed as {:?}, and has {stored:?} for {model:?}",
+                    states.get(&id)
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn open(storage: &MemoryStorage) -> Ingest {
+    IngestOptions::new().log(small_options()).open_storage(Arc::new(storage.clone())).unwrap()
+}
+
+/// Returns the document of each row.
+fn documents(table: &Table) -> BTreeMap<String, String> {
+    table.rows.iter().map(|(id, row)| (id.clone(), row.document.clone().unwrap())).collect()
+}
