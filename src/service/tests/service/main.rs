@@ -17,6 +17,7 @@ mod cursors;
 #[cfg(feature = "postgres")]
 mod differential;
 mod encoding;
+mod feeds;
 mod fencing;
 mod floods;
 mod full_volume;

@@ -180,7 +180,9 @@ impl CollectionCursor {
                 return Err(Error::Invalid(format!("cannot wait for collection {name}: it has no records")));
             }
             // The SeqId may be a later one of another collection, which this cursor need never reach.
-            if state.cursor.is_some_and(|cursor| cursor.seq_id >= seq_id.min(status.last_seq_id)) {
+            let last_offset = status.log_offsets.end.previous();
+            if state.cursor.is_some_and(|cursor| cursor.seq_id >= seq_id || cursor.log_offset >= last_offset)
+            {
                 return Ok(true);
             }
             let remaining =

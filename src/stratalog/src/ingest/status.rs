@@ -11,6 +11,9 @@ pub struct CollectionStatus {
     /// The status includes every record up to this SeqId, which may belong to another collection.
     pub committed: SeqId,
     /// The SeqId of the newest record, even if it was purged, or 0 if there has never been one.
+    ///
+    /// In a log directory, a fork that has only purged records of its source has a later SeqId instead, which was assigned when
+    /// the fork was created. Its purge point has that of the record.
     pub last_seq_id: SeqId,
     /// The log offsets of the unpurged records. The end is the next offset to be assigned.
     pub log_offsets: Range<LogOffset>,

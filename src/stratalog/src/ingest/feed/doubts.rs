@@ -2,17 +2,33 @@
 
 use std::collections::HashMap;
 
+use super::extent::Extent;
 use super::rule::Obstacle;
-use crate::StreamId;
 use crate::sync::Mutex;
+use crate::{LogOffset, StreamId};
 
 /// What the feed has last found out about a collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Doubt {
     /// The rule has yet to be applied to the open collection.
     Unchecked,
-    /// The rule has stopped the collection, with this message.
-    Confirmed(Obstacle, String),
+    /// The rule has stopped the collection.
+    Confirmed(Finding),
+}
+
+/// Why the rule has stopped a collection. If a comparison comes to another finding, the collection is checked again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Finding {
+    pub(super) obstacle: Obstacle,
+    pub(super) message: String,
+    /// A collection that did not exist can inherit this by becoming a fork, which makes its subscription obsolete unnoticed.
+    last_deleted: LogOffset,
+}
+
+impl Finding {
+    pub(super) fn new(obstacle: Obstacle, extent: &Extent) -> Finding {
+        Finding { message: obstacle.explain(extent), obstacle, last_deleted: extent.last_deleted }
+    }
 }
 
 /// Each subscription to one of these collections starts by applying the rule, which either clears the doubt or stops that

@@ -238,14 +238,18 @@ fn ended_feed_says_why_and_releases_its_store() {
 }
 
 #[test]
-fn last_seq_id_of_a_purged_fork_is_not_before_its_newest_record() {
-    let ingest = Ingest::ephemeral().unwrap();
+fn purged_fork_is_equal_although_its_last_seq_id_is_not_that_of_a_record() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
     let newest = append(&ingest, "a", "xy");
-    ingest.collection("a").fork("before", LogOffset(1)).unwrap();
-    println!("{newest} {:?}", ingest.collection("before").stats());
-    ingest.collection("before").purge(newest).unwrap();
-    println!("{:?}", ingest.collection("before").stats());
-    ingest.collection("a").purge(newest).unwrap();
-    ingest.collection("a").fork("after", LogOffset(1)).unwrap();
-    println!("{:?}", ingest.collection("after").stats());
+    ingest.collection("a").fork("fork", LogOffset(1)).unwrap();
+    drop(settled(&ingest, &store, "c"));
+    let fork = ingest.collection("fork");
+    assert_eq!(fork.purge(newest).unwrap().seq_id, newest);
+    let last_seq_id = fork.stats().unwrap().last_seq_id;
+    assert!(last_seq_id > newest);
+
+    let feed = settled(&ingest, &store, "c");
+    feed.wait_for("fork", last_seq_id, TIMEOUT).unwrap();
+    fork.cursor("c").wait_for(last_seq_id, Duration::ZERO).unwrap();
+    assert_eq!((feed.status().unwrap(), store.ids("fork")), (vec![], "xy".to_owned()));
 }
