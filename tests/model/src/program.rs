@@ -204,6 +204,8 @@ pub enum Op {
     Follow,
     /// Pulls new records from the hub.
     Pull { stream: u64 },
+    /// Pulls one batch from a cursor and saves it, as a consumer that purges what it has processed.
+    Consume { stream: u64, name: u64 },
     /// Deletes every stream, and then appends the largest batch that `max_disk_bytes` allows.
     Drain,
     /// Ends a disk-full fault.
@@ -309,6 +311,10 @@ impl Program {
             if session.has_disk_limit {
                 session.ops.iter_mut().for_each(Op::enlarge);
                 session.ops.insert(1 + source.below(count) as usize, Op::Drain);
+                for _ in 0..count / 8 {
+                    let consume = Op::Consume { stream: source.below(streams), name: 0 };
+                    session.ops.insert(1 + source.below(count) as usize, consume);
+                }
             }
             session
         });

@@ -71,6 +71,7 @@ fn programs_cover_all_operations_and_faults() {
         "Read",
         "Follow",
         "Pull",
+        "Consume {",
         "Drain",
         "FreeSpace",
         "SkipSeqIds",
