@@ -41,8 +41,7 @@ pub(crate) async fn open(database: &Database, create: bool, timeout: Duration) -
         }
         None => {
             return Err(Error::NoLog {
-                address: database.address().to_owned(),
-                schema: config.schema.clone(),
+                location: format!("schema {} of {}", config.schema, database.address()),
             });
         }
     };

@@ -69,7 +69,11 @@ impl<'py, B> Parser<'py, B> {
 pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult<Options> {
     // A mapped record keeps its whole segment on the disk, and Python code keeps records without thinking about it.
     let defaults = Options::new().read_mode(ReadMode::Positioned);
-    let mut parser = Parser::new(kwargs, defaults)?.set("read_mode", read_mode, Options::read_mode)?;
+    let mut parser = Parser::new(kwargs, defaults)?.set("create", plain, Options::create)?.set(
+        "read_mode",
+        read_mode,
+        Options::read_mode,
+    )?;
     if !read_only {
         parser = parser
             .set("durability", durability, Options::durability)?

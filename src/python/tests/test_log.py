@@ -259,6 +259,18 @@ def test_invalid_option_is_rejected(options: dict[str, object]) -> None:
         Log.ephemeral(**options)  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize("kind", [Log, stratalog.Ingest])
+def test_missing_log_is_created_only_if_allowed(tmp_path: Path, kind: type[Log | stratalog.Ingest]) -> None:
+    for directory in [tmp_path / "log", tmp_path]:
+        for read_only in [False, True]:
+            with pytest.raises(errors.NoLogError, match="mounted") as raised:
+                kind.open(directory, read_only=read_only, create=False)
+            assert str(directory) in raised.value.location
+    assert not list(tmp_path.iterdir())
+    kind.open(tmp_path).close()
+    kind.open(tmp_path, create=False).close()
+
+
 def test_every_error_has_exactly_one_category() -> None:
     kinds = {"InvalidArgument", "Conflict", "Retry", "Reopen", "Repair", "Skip", "TakenOver"}
     kinds = {getattr(errors, f"{kind}Error") for kind in kinds}

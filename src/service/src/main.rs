@@ -6,10 +6,9 @@ mod logging;
 mod process;
 mod throttle;
 
-use std::fs::DirEntry;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -247,33 +246,20 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
                 .retention_up_to_cursors(config.retention.up_to_cursors.into())
                 .retention_past_cursors(config.retention.past_cursors.into());
             let location = format!("directory {}", config.directory.display());
-            let is_missing = holds_no_log(&config.directory);
-            let open = || IngestOptions::new().log(options).open(&config.directory);
-            let ingest = if is_missing {
-                create(config, &format!("no log found in {location}"), open)?
-            } else {
-                open()?
+            let open =
+                |create| IngestOptions::new().log(options.clone().create(create)).open(&config.directory);
+            let ingest = match open(false) {
+                Err(stratalog::Error::NoLog { .. }) => {
+                    create(config, &format!("no log found in {location}"), || open(true))?
+                }
+                result => result?,
             };
             Ok((ingest, location))
         }
     }
 }
 
-/// Returns whether `directory` lacks the segments and checkpoints of a log, as on a missing or emptied volume. Opening
-/// the log reports other problems.
-fn holds_no_log(directory: &Path) -> bool {
-    let is_log_file = |entry: DirEntry| {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        (name.ends_with(".segment") || ["checkpoint-0", "checkpoint-1"].contains(&&*name))
-            && !entry.metadata().is_ok_and(|metadata| metadata.len() == 0)
-    };
-    match std::fs::read_dir(directory) {
-        Ok(mut entries) => !entries.any(|entry| entry.map_or(true, is_log_file)),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    }
-}
-
-/// Gives a new directory its first segment, so that it can be told from one that has been emptied.
+/// Gives a new directory its first segment, so that even after a kill it can be told from one that has been emptied.
 fn mark_created(ingest: &Ingest) -> stratalog::Result<()> {
     if ingest.log().is_some_and(|log| log.committed() == SeqId(0)) {
         ingest.collection(INCOMPLETE.0).set_attribute("stratalog.local.created", "")?;

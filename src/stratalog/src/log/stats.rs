@@ -182,8 +182,8 @@ pub struct SegmentStats {
     pub file_bytes: u64,
     /// The number of bytes up to the end of the last committed frame. The rest of the file is preallocated.
     pub used_bytes: u64,
-    /// The size in bytes of the batches that contain an unpurged record, without their purged records, and of
-    /// the control records after them. Corrupt bytes count as live.
+    /// The size in bytes of the batches that contain an unpurged record, without their purged records. Corrupt
+    /// bytes count as live, and so may a part of the control records between the batches.
     pub live_bytes: u64,
     /// The size in bytes of the purged records and of all other frames.
     pub dead_bytes: u64,

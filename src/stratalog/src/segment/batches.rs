@@ -4,6 +4,8 @@
 //! records, except for the last batch of each stream. With thousands of streams, most batches are the last of theirs, so
 //! a frame is read only if the answer depends on it.
 
+use std::cmp::Reverse;
+
 use super::usage::{LiveBatch, LiveRanges, SegmentUsage, end_of_run};
 use super::view::Frame;
 use super::{OpenSegment, SegmentIndex, View};
@@ -16,8 +18,11 @@ use crate::ids::StreamId;
 /// The typical minimum size of a frame with one control record and a short name.
 const CONTROL_FRAME_BYTES: u64 = 112;
 
-/// Limits the frames that are read only to count the control records after them.
+/// The number of frames that may be read in vain to find the control frames after them.
 const MAX_CONTROL_READS: u64 = 64;
+
+/// Finding this many bytes of control frames is worth reading a frame.
+const BYTES_PER_CONTROL_READ: u64 = 4 << 10;
 
 /// A batch as the index describes it.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +41,21 @@ struct BatchUsage {
     is_draining: bool,
     /// The size of the dead records at the start of a live batch.
     purged_bytes: u64,
+}
+
+/// The frames between two entries of the index, of which the last batch is live.
+struct Span {
+    last: IndexedBatch,
+    end_position: u64,
+    /// A low estimate of the size of the control frames.
+    control_bytes: u64,
+}
+
+impl Span {
+    /// Returns the size of the last batch together with the frames that follow it.
+    fn tail_bytes(&self) -> u64 {
+        self.end_position.saturating_sub(self.last.position)
+    }
 }
 
 /// A copy of a segment's index from some position on, which later appends do not change.
@@ -246,12 +266,11 @@ impl<'a> Batches<'a> {
         }
         // Each run is in order already, which the stable sort exploits.
         measured.sort_by_key(|measured| measured.batch.position);
-        usage.control_bytes = self.live_control_bytes(&measured);
         let position_of =
             |index: usize| measured.get(index).map_or(self.end_position, |next| next.batch.position);
         usage.dead_bytes = position_of(0).saturating_sub(DATA_START);
         for (index, BatchUsage { batch, is_live, is_draining, purged_bytes }) in measured.iter().enumerate() {
-            // Control frames are attributed to the preceding batch.
+            // This includes the control frames that follow the batch.
             let bytes = position_of(index + 1).saturating_sub(batch.position);
             let live_bytes = if *is_live { bytes.saturating_sub(*purged_bytes) } else { 0 };
             usage.live_bytes += live_bytes;
@@ -261,46 +280,57 @@ impl<'a> Batches<'a> {
                 usage.add_live_extent(batch.position..batch.position + bytes);
             }
         }
+        let control_bytes = self.live_control_bytes(&measured).min(usage.live_bytes);
+        usage.live_bytes -= control_bytes;
+        usage.dead_bytes += control_bytes;
         Ok(usage)
     }
 
-    /// Estimates the size of the control frames that follow live batches. `measured` is in order of position.
+    /// Returns a low estimate of the control frames that follow live batches. `measured` is in order of position.
     ///
-    /// Between two entries of the index, the SeqIds that no batch uses belong to control records.
-    fn live_control_bytes(&self, mut measured: &[BatchUsage]) -> u64 {
-        // Only a compacted segment has other unused SeqIds, because a skip starts a segment.
-        if self.segment.header.compacted {
-            return 0;
+    /// The index does not show how large they are, so this reads the batches that may hide the most, for as long as that
+    /// pays off.
+    fn live_control_bytes(&self, measured: &[BatchUsage]) -> u64 {
+        let mut spans = self.spans_with_controls(measured);
+        let estimate: u64 = spans.iter().map(|span| span.control_bytes).sum();
+        spans.retain(|span| span.tail_bytes() >= BYTES_PER_CONTROL_READ);
+        spans.sort_unstable_by_key(|span| Reverse(span.tail_bytes()));
+        let mut found = 0;
+        for (reads, span) in (0..).zip(spans) {
+            if reads >= MAX_CONTROL_READS + found / BYTES_PER_CONTROL_READ {
+                break;
+            }
+            // Whatever follows a corrupt or unreadable batch counts as live.
+            if let Ok(Ok(header)) = self.segment.header_at(&mut View::random_access(), span.last.position) {
+                found += span.tail_bytes().saturating_sub(header.frame_bytes() + span.control_bytes);
+            }
         }
-        let mut total = 0;
+        estimate + found
+    }
+
+    /// Returns the spans that may have control frames, because their batches may not use all of their SeqIds.
+    fn spans_with_controls(&self, mut measured: &[BatchUsage]) -> Vec<Span> {
+        let mut spans = Vec::new();
         for index in 0..self.entries.len() {
             let (first_seq, start) = self.entry_or_end(index);
             let (end_seq, end) = self.entry_or_end(index + 1);
-            let (span, rest) = measured.split_at(measured.partition_point(|next| next.batch.position < end));
+            let (batches, rest) =
+                measured.split_at(measured.partition_point(|next| next.batch.position < end));
             measured = rest;
-            if !span.last().is_some_and(|last| last.is_live) {
+            let Some(last) = batches.last().filter(|last| last.is_live) else { continue };
+            let min_records = batches.iter().map(|usage| usage.batch.records.unwrap_or(1));
+            let other_seqs = min_records.fold(end_seq.saturating_sub(first_seq), u64::saturating_sub);
+            if other_seqs == 0 {
                 continue;
             }
-            let bytes_besides = |records: u64| {
-                let controls = end_seq.saturating_sub(first_seq).saturating_sub(records);
-                controls.saturating_mul(CONTROL_FRAME_BYTES).min(end.saturating_sub(start))
-            };
-            let may_read = bytes_besides(span.len() as u64) >= self.end_position / MAX_CONTROL_READS;
-            let mut records = 0u64;
-            for BatchUsage { batch, .. } in span {
-                let count =
-                    if batch.records.is_none() && may_read { self.read_count(*batch) } else { batch.records };
-                records = records.saturating_add(count.unwrap_or(u64::MAX));
-            }
-            total += bytes_besides(records);
+            // A skip starts a segment, so only a compacted one has SeqIds that belong to no frame.
+            let are_controls =
+                !self.segment.header.compacted && batches.iter().all(|usage| usage.batch.records.is_some());
+            let controls = if are_controls { other_seqs } else { 0 };
+            let control_bytes = controls.saturating_mul(CONTROL_FRAME_BYTES).min(end.saturating_sub(start));
+            spans.push(Span { last: last.batch, end_position: end, control_bytes });
         }
-        total
-    }
-
-    /// Reads the number of records in `batch`. Returns `None` if the frame is corrupt or unreadable.
-    fn read_count(&self, batch: IndexedBatch) -> Option<u64> {
-        let last = self.last_record(batch).ok()??;
-        last.log_offset.saturating_add(1).checked_sub(batch.first_log_offset)
+        spans
     }
 }
 

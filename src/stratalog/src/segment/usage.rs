@@ -98,9 +98,10 @@ pub(crate) struct LiveBatch {
 /// The amount of live and dead data in a segment.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentUsage {
-    /// Bytes of the frames with at least one live record, without the dead records that they start with.
+    /// Bytes of the frames with at least one live record, without the dead records that they start with. Short runs of
+    /// control frames between them are only estimated, and may partly count as live.
     pub(crate) live_bytes: u64,
-    /// The file positions of those frames, in ascending order.
+    /// The file positions of those frames and of the control frames that follow them, in ascending order.
     pub(crate) live_extents: Vec<Range<u64>>,
     /// Bytes of those dead records, and of all other frames.
     pub(crate) dead_bytes: u64,
@@ -111,8 +112,6 @@ pub(crate) struct SegmentUsage {
     pub(crate) any_dead: bool,
     /// Live bytes of streams whose purge point is inside this segment. Upcoming purges will free them.
     pub(crate) draining_bytes: u64,
-    /// A low estimate of the control frames that `live_bytes` includes, because they follow a live batch.
-    pub(crate) control_bytes: u64,
 }
 
 impl SegmentUsage {

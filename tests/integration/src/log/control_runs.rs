@@ -19,8 +19,9 @@ impl Hooks for BytesRead {
     }
 }
 
+/// Returns options with which the control records stay in the log.
 fn options() -> Options {
-    manual_options().segment_bytes(64 << 20).checkpoint_bytes(1 << 30)
+    manual_options().segment_bytes(64 << 20).checkpoint_bytes(1 << 30).compact_in_background(None)
 }
 
 fn append(log: &Log, id: u128) -> SeqId {

@@ -161,8 +161,8 @@ impl Reclaimer {
 
     /// Frees every sealed segment that has no live records, and returns their number.
     pub(crate) fn free_dead_segments(&self) -> Result<u64> {
-        // Cursor updates leave dead segments even if nothing was ever purged.
-        if !self.is_urgent() && !self.metadata.read().any_purged() {
+        // On a full volume, even a few control records can leave a dead segment.
+        if !self.is_urgent() && !self.metadata.read().may_have_garbage() {
             return Ok(0);
         }
         let mut pending = deferred::lock(&self.pending_removals);

@@ -65,6 +65,11 @@ impl SkippedRanges {
         }
     }
 
+    /// Returns the number of SeqIds in the ranges.
+    pub(crate) fn seq_count(&self) -> u64 {
+        self.0.iter().map(|range| range.end.saturating_sub(range.start)).sum()
+    }
+
     /// Returns the records that store the ranges in a checkpoint.
     pub(crate) fn controls(&self) -> impl Iterator<Item = Control> {
         self.0.iter().map(|range| Control::Skipped { first: range.start, end: range.end })

@@ -3,6 +3,8 @@
 //! File names prove nothing, because other programs also use names such as `LOCK` and `checkpoint-0`. A
 //! directory is a log only if one of its files has contents that a log wrote.
 
+use std::fmt::Display;
+
 use crate::error::{Error, Result};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::origin::ORIGIN_BYTES;
@@ -56,6 +58,24 @@ pub(crate) fn check(storage: &dyn Storage) -> Result<()> {
         None => Ok(()),
         Some(name) => Err(Error::NotALog { directory: storage.name(), found: format!("{name:?}") }),
     }
+}
+
+/// Fails with [`Error::NoLog`] unless `storage` has a segment or a checkpoint. Other files prove nothing, because they can
+/// survive the removal of the log's contents.
+pub(crate) fn check_exists(storage: &dyn Storage) -> Result<()> {
+    for ListedFile { name, kind, .. } in list_files(storage)? {
+        if matches!(kind, FileKind::Segment(_) | FileKind::Checkpoint)
+            && let Some(file) = file_ops::find(storage, &name)?
+            && file_ops::size(file.as_ref(), &name)? > 0
+        {
+            return Ok(());
+        }
+    }
+    Err(no_log(storage.name()))
+}
+
+pub(crate) fn no_log(directory: impl Display) -> Error {
+    Error::NoLog { location: format!("directory {directory}") }
 }
 
 /// Rejects part of a copy. The first segments of a log form a valid log, so only a checkpoint or `ORIGIN` shows

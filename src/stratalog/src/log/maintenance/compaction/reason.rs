@@ -19,7 +19,7 @@ pub(super) enum Reason {
     /// The previous session was killed before its final pass.
     CatchUp,
     /// The session ends, perhaps before a scheduled pass.
-    Close { has_purged: bool },
+    Close { has_new_garbage: bool },
     /// The volume is nearly full.
     LowSpace,
     /// The application has called [`Log::compact`](crate::Log::compact).
@@ -72,8 +72,7 @@ impl Rules {
             goal_bytes: store.reserve.low_space_bytes(),
             ..urgent
         };
-        // A log that has never been purged keeps its control records, so that it can be recovered without a checkpoint.
-        let thresholds = options.compaction.filter(|_| metadata.read().any_purged());
+        let thresholds = options.compaction.filter(|_| metadata.read().may_have_garbage());
         match (reason, thresholds) {
             (Reason::Explicit(thresholds), _) => Rules {
                 selection: Selection::Garbage(thresholds),
@@ -82,7 +81,7 @@ impl Rules {
                 ..urgent
             },
             (Reason::LowSpace, _) => low_space(),
-            (Reason::Close { has_purged: false }, _) | (_, None) => merge,
+            (Reason::Close { has_new_garbage: false }, _) | (_, None) => merge,
             (_, Some(_)) if reclaimer.is_urgent() => low_space(),
             // A writer that has just started or is busy soon fills its segment, so sealing that would only waste space.
             (Reason::BusyWriters | Reason::CatchUp, Some(thresholds)) => {
