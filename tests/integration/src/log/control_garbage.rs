@@ -167,6 +167,9 @@ fn control_records_leave_a_limited_log_its_space() {
     for n in 0..80 {
         log.stream(stream(1)).append(batch(n, 1, 20)).unwrap();
         repeat(&log, set_large_attribute, 256 << 10);
+        // They are reclaimed long before space is short.
+        let bytes = log.admin().disk_usage().unwrap().segment_bytes;
+        assert!(bytes < 3 << 20, "{bytes}");
     }
     assert_eq!(read_all(&log).len(), 80);
 }
