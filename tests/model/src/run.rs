@@ -45,7 +45,7 @@ impl Stats {
 
 const DISK_LIMIT: u64 = 16 << 20;
 
-/// A quarantined file that takes as much of [`DISK_LIMIT`] as such files can, so that short programs reach the limit.
+/// A quarantined file that is larger than the part of [`DISK_LIMIT`] for which such files can count, so that short programs reach the limit.
 const BALLAST: &str = "00000000000000000000-0.aside";
 
 /// Wraps the simulated disk before the log uses it. Tests of the checker use this to inject defects.
@@ -213,7 +213,7 @@ impl Run<'_> {
             let log =
                 Options::new().maintenance(Maintenance::Caller).open_storage(passthrough(&self.storage));
             log?.checkpoint()?;
-            self.storage.create(BALLAST, DISK_LIMIT / 4 * 3)?.sync()?;
+            self.storage.create(BALLAST, DISK_LIMIT / 8 * 7)?.sync()?;
             self.storage.sync_directory()?;
         }
         // Only a disk with a size reports how much of it is used.
