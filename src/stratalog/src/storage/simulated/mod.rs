@@ -49,7 +49,8 @@ impl SimulatedStorage {
     }
 
     /// Returns the number of injected failures, including those caused by a full disk. Reports of limited
-    /// [space](Storage::space) count too, because a log may reject an append on that basis alone.
+    /// [space](Storage::space) count too, because a log may reject an append on that basis alone. A capacity of
+    /// `u64::MAX` is no limit.
     #[must_use]
     pub fn injected(&self) -> u64 {
         self.disk.lock().injected
@@ -256,7 +257,7 @@ impl Storage for SimulatedStorage {
     fn space(&self) -> Option<Space> {
         let mut disk = self.disk.lock();
         let total_bytes = disk.capacity?;
-        disk.injected += 1;
+        disk.injected += u64::from(total_bytes < u64::MAX);
         Some(Space { total_bytes, available_bytes: total_bytes.saturating_sub(disk.used()) })
     }
 
