@@ -204,7 +204,7 @@ pub enum Op {
     Follow,
     /// Pulls new records from the hub.
     Pull { stream: u64 },
-    /// Pulls one batch from a cursor and saves it, as a consumer that purges what it has processed.
+    /// Saves a cursor at the end of its stream, as a consumer does that purges what it has processed.
     Consume { stream: u64, name: u64 },
     /// Deletes every stream, and then appends the largest batch that `max_disk_bytes` allows.
     Drain,
