@@ -1,0 +1,19 @@
+"""The stores that ``Ingest.feed`` keeps up to date, and what it needs from a store of your own.
+
+Each store has a module of its own, so that importing this package loads no database's client:
+
+* ``stratalog.stores.sqlite.SQLite``
+* ``stratalog.stores.pgvector.PgVector``, with the extra ``pgvector``
+* ``stratalog.stores.qdrant.Qdrant``, with the extra ``qdrant``
+* ``stratalog.stores.lancedb.LanceDB``, with the extra ``lancedb``
+* ``stratalog.stores.chroma.Chroma``, with the extra ``chroma-store``
+
+``VectorStore`` describes their common arguments and their ``search``. For another database, implement ``Store``, and
+test it with ``stratalog.testing.check_store``.
+"""
+
+from ._embeddings import Embed, WithEmbeddings
+from ._protocol import Store, StoredCollection
+from ._vector_store import Distance, Match, VectorStore
+
+__all__ = ["Distance", "Embed", "Match", "Store", "StoredCollection", "VectorStore", "WithEmbeddings"]

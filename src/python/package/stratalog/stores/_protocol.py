@@ -1,0 +1,77 @@
+"""What ``Ingest.feed`` needs from a store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from .._native import LogRecord
+from ..rows import Changes, Row
+
+
+class Store(Protocol):
+    """The reads and writes of a database that ``Ingest.feed`` keeps up to date. A class need not inherit from this.
+
+    A collection is identified by its ID as a ``str``, which is ``str(ingest.collection(name).id)``. Its *position* is a
+    text of at most 62 ASCII characters, which the store must not interpret. Keep it with the rows, so that whatever loses
+    or restores them does the same to it.
+
+    For each batch, the feed calls ``check`` with each record, ``read`` with their IDs, ``position``, and then ``write``.
+    ``stratalog.testing.check_store`` tests a store against this contract.
+
+    Several threads may call these methods, but only one at a time has a given collection open. An exception is taken
+    for an outage, and the work is tried again until it succeeds, so give each call a timeout.
+    """
+
+    def check(self, record: LogRecord, /) -> None:
+        """Raise ``PermanentError`` if the store can never accept the record, such as one with a wrong dimension.
+
+        The verdict must depend on nothing but the record. Only the ID of a record that deletes matters.
+        """
+
+    def positions(self) -> Mapping[str, str]:
+        """Return the position of each collection that has one. Do not read from a replica that lags."""
+
+    def open(self, collection: str, /) -> AbstractContextManager[StoredCollection]:
+        """Open a collection, which need not exist. Its changes must be durable and visible after the block.
+
+        The feed also opens collections only to read their position, so create nothing for one until it is written.
+
+        If the store has transactions, run the block in one that excludes the other writers of the collection. That rejects
+        the late write of a process that was paused, or of a call that has timed out. Without transactions, such a write must
+        either fail, or move the position back, so that the feed repairs the rows. One way is to send the previous position
+        in the same request as the rows.
+        """
+
+
+class StoredCollection(Protocol):
+    """One collection in a ``Store``, while it is open."""
+
+    def position(self) -> str | None:
+        """Return the position that was last written, even in this block, or ``None`` if there is none."""
+
+    def read(self, ids: list[str], /) -> Iterable[Row]:
+        """Return the rows that exist among ``ids``, in any order. The list is not empty, and has no duplicates.
+
+        Raise an exception if any part of the read fails. A row that is left out is taken for one that does not exist.
+        """
+
+    def write(self, changes: Changes, position: str, /) -> None:
+        """Delete ``changes.deletes``, insert or replace ``changes.upserts``, and then store the position.
+
+        Both lists may be empty, ``deletes`` can name IDs that do not exist, and a block can have several writes. Each row
+        must be written atomically, and must keep nothing of the row that it replaces.
+
+        If the database refuses any row, raise an exception instead of storing the position. Raise ``PermanentError`` if it
+        will always refuse that row, or if the changes are too large. The feed then tries fewer records.
+
+        A store without transactions may be restored or emptied during this call. It must then not store the position,
+        unless its feed is always stopped for a restore.
+        """
+
+    def erase(self) -> None:
+        """Remove all rows of the collection, including the newest ones, and then its position.
+
+        The collection need not exist. This is the last call of its block, so it may drop the collection's own index.
+        """

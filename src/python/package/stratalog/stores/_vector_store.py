@@ -1,0 +1,179 @@
+"""What the stores of this package have in common."""
+
+from __future__ import annotations
+
+import json
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from numbers import Integral
+from typing import Any, Literal, NamedTuple, get_args
+from uuid import UUID, uuid5
+
+import numpy as np
+import numpy.typing as npt
+
+from .. import _native
+from ..base import StreamName
+from ..errors import InvalidArgumentError, PermanentError
+from ._embeddings import Embed, EmbeddingCollection, Model
+from ._protocol import StoredCollection
+
+Distance = Literal["cosine", "l2", "inner_product"]
+"""How a search compares vectors: by one minus their cosine, their Euclidean distance, or their negated inner product."""
+
+
+class Match(NamedTuple):
+    """A row that ``search`` has found."""
+
+    id: str
+    distance: float
+    """The row's distance from the query, as ``Distance`` defines it for every store. Smaller is nearer."""
+    document: str | None
+    uri: str | None
+    metadata: dict[str, Any]
+    """The metadata, in which a ``SparseVector`` has become a ``dict`` of its fields."""
+
+
+class VectorStore(ABC):
+    """The base class of the stores in this package. It implements ``Store``, and adds ``search``.
+
+    Feed each store with a cursor name of its own. Feeds that share a name take turns, so each store would miss records.
+
+    Args:
+        table: The name of the table, which is created if it is missing. Only the feed may write to it.
+        dimensions: The length of each embedding. Without ``embed``, a record with another length is rejected.
+        distance: How ``search`` compares vectors.
+        embed: A function from a list of texts to their vectors. With it, the store computes each row's embedding from its
+            document, and ignores those of the producers. ``WithEmbeddings`` has the details.
+
+    Raises:
+        InvalidArgumentError: An argument is invalid, or the table exists and has another shape.
+    """
+
+    def __init__(self, table: str, dimensions: int, distance: Distance, embed: Embed | None) -> None:
+        if not isinstance(table, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", table):
+            raise InvalidArgumentError(
+                f"table: expected a letter or digit, and up to 62 more of those, '_', '-' or '.', found {table!r:.80}"
+            )
+        if distance not in get_args(Distance):
+            raise InvalidArgumentError(f"distance: expected one of {get_args(Distance)}, found {distance!r:.64}")
+        self._table = table
+        self._dimensions = positive_integer("dimensions", dimensions)
+        self._distance = distance
+        self._model = None if embed is None else Model(embed)
+
+    def search(self, collection: StreamName, query: str | npt.ArrayLike, limit: int = 10) -> list[Match]:
+        """Return the rows of one collection that are nearest to ``query``, starting with the nearest.
+
+        A row without an embedding is never returned, and a collection that the store lacks has no rows. For anything more,
+        such as a filter, use the database's own client, as the documentation of each store's class shows.
+
+        Args:
+            collection: The collection's name or ID.
+            query: A vector, or a text if the store has ``embed``.
+            limit: The largest number of rows to return.
+
+        Raises:
+            InvalidArgumentError: The query is a text and the store has no ``embed``, or is not a vector of the right length.
+        """
+        limit = positive_integer("limit", limit)
+        if isinstance(query, str):
+            if self._model is None:
+                raise InvalidArgumentError(
+                    "query: this store cannot search for a text; pass a vector, or give it embed"
+                )
+            query = self._model.embed([query])[0]
+        return self._search(str(_native.Store.stream_id(collection)), to_vector(query, self._dimensions), limit)
+
+    def check(self, record: _native.LogRecord, /) -> None:
+        """See ``Store.check``."""
+        self._check_id(record.id)
+        if record.operation == "delete":
+            return
+        if self._model is None and record.embedding is not None:
+            try:
+                to_vector(record.embedding, self._dimensions)
+            except InvalidArgumentError as error:
+                raise PermanentError(str(error)) from None
+        self._check_fields(record)
+
+    @abstractmethod
+    def positions(self) -> Mapping[str, str]:
+        """See ``Store.positions``."""
+
+    @contextmanager
+    def open(self, collection: str, /) -> Iterator[StoredCollection]:
+        """See ``Store.open``."""
+        # Some stores put the ID into a filter or a name, so it must not be an arbitrary text.
+        with self._open(str(_native.Store.stream_id(collection))) as stored:
+            yield stored if self._model is None else EmbeddingCollection(stored, self._model)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._table!r}>"
+
+    @abstractmethod
+    def _open(self, collection: str) -> AbstractContextManager[StoredCollection]: ...
+
+    @abstractmethod
+    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]: ...
+
+    def _check_id(self, id: str) -> None:
+        """Raise ``PermanentError`` if the database cannot keep this ID."""
+
+    def _check_fields(self, record: _native.LogRecord) -> None:
+        """Raise ``PermanentError`` if the database cannot keep the record's document, URI or metadata."""
+
+    def _other_shape(self, found: str) -> InvalidArgumentError:
+        return InvalidArgumentError(
+            f"{self!r} needs a table of its own with {self._dimensions} dimensions and the distance {self._distance!r}, "
+            f"but the existing one has {found}; pass the arguments that created it, or feed a new table with a new cursor"
+        )
+
+
+def positive_integer(name: str, value: int) -> int:
+    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
+        raise InvalidArgumentError(f"{name}: expected a positive integer, found {value!r:.64}")
+    return int(value)
+
+
+def to_vector(embedding: npt.ArrayLike, dimensions: int) -> list[float]:
+    """Convert an embedding, or raise ``InvalidArgumentError`` if it does not fit the table."""
+    vector = np.asarray(embedding, np.float32)
+    if vector.shape != (dimensions,):
+        raise InvalidArgumentError(
+            f"the store needs vectors with {dimensions} dimensions, but got the shape {vector.shape}"
+        )
+    if not np.isfinite(vector).all():
+        raise InvalidArgumentError("a vector must not contain NaN or infinity")
+    values: list[float] = vector.tolist()
+    return values
+
+
+def to_json(value: object) -> str:
+    """Encode a value that may contain a ``SparseVector``."""
+    return json.dumps(value, default=vars)
+
+
+def check_standard_json(metadata: object) -> None:
+    """Raise ``PermanentError`` for the values that Python's JSON has and the standard lacks."""
+    try:
+        json.dumps(metadata, allow_nan=False, default=vars)
+    except ValueError:
+        raise PermanentError("the metadata must not contain NaN or infinity") from None
+
+
+def row_key(collection: str, id: str) -> str:
+    """Return a UUID for a row, which any database accepts as a key, and which needs no escaping in a filter."""
+    return str(uuid5(UUID(collection), id))
+
+
+@contextmanager
+def needs_extra(extra: str) -> Iterator[None]:
+    """Add the name of the extra to the error of an import."""
+    try:
+        yield
+    except ImportError as error:
+        error.add_note(f"Install this store's client with: pip install 'stratalog[{extra}]'")
+        raise

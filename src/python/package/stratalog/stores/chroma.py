@@ -1,0 +1,267 @@
+"""A store in a stock Chroma, through its public client. It needs the extra ``chroma-store``.
+
+The extra ``chroma`` is for ``stratalog.chroma``, the experimental client that keeps a Chroma database in a log.
+"""
+
+# The client is optional.
+# mypy: disable-error-code="import-not-found"
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ..errors import InvalidArgumentError, PermanentError
+from ..rows import Changes, Row
+from ._embeddings import Embed
+from ._vector_store import Distance, Match, VectorStore, needs_extra, to_json, to_vector
+
+with needs_extra("chroma-store"):
+    from chromadb.api import ClientAPI
+    from chromadb.errors import NotFoundError
+
+__all__ = ["Chroma"]
+
+_PAGE_SIZE = 1000
+_MAX_VALUES = 5000
+"""Chroma 1.5.9 accepts a row with over 5,461 metadata values or list items, and can then never use its collection again."""
+_SPACES = {"cosine": "cosine", "l2": "l2", "inner_product": "ip"}
+
+# The keys in a collection's metadata.
+_POSITION = "stratalog:position"
+_SHAPE = "stratalog:shape"
+
+# The keys in a row's metadata.
+_HAS_EMBEDDING = "stratalog:has_embedding"
+_DETAILS = "stratalog:details"
+"""What Chroma cannot represent, as JSON."""
+
+
+class Chroma(VectorStore):
+    """Keeps each collection in a Chroma collection, whose name is ``table``, a hyphen and the collection's ID.
+
+    Chroma needs a vector for every row, so a row without an embedding gets a placeholder, which queries must exclude. The
+    same search as ``search`` is::
+
+        tenant = client.get_collection(f"items-{collection}", embedding_function=None)
+        found = tenant.query(query_embeddings=[vector], where={"stratalog:has_embedding": True}, n_results=10)
+
+    Here ``collection`` is ``ingest.collection(name).id``. Filters can use the rows' metadata, except for what Chroma cannot
+    represent, such as an empty list, a sparse vector or a key that starts with ``#``. That is kept as JSON under the key
+    ``stratalog:details``. Chroma can change the last digit of a float. The position is in the collection's metadata.
+
+    Chroma has no transactions or conditional writes, so this store cannot reject a late write, or notice a restore during a
+    write. Run only one process that feeds it, and stop that for a restore. Chroma's client has no timeout, so a server that
+    hangs holds up the feed, which shows as lag.
+
+    A record is rejected if its ID is empty, or if its row would have over 5,000 metadata values and list items.
+
+    Args:
+        client: Your client, such as ``chromadb.HttpClient(host, port)``.
+        table: The start of the collections' names.
+
+    ``VectorStore`` describes the other arguments.
+    """
+
+    def __init__(
+        self,
+        client: ClientAPI,
+        *,
+        table: str = "items",
+        dimensions: int,
+        distance: Distance = "cosine",
+        embed: Embed | None = None,
+    ) -> None:
+        super().__init__(table, dimensions, distance, embed)
+        if not isinstance(client, ClientAPI):
+            raise InvalidArgumentError(f"client: expected a synchronous client of Chroma, found {type(client)}")
+        if ".." in table:
+            raise InvalidArgumentError(f"table: Chroma does not allow two consecutive dots, as in {table!r}")
+        self._client = client
+        self._shape = _Shape(self._dimensions, distance)
+        self.positions()  # This checks the shape of each collection.
+
+    def positions(self) -> dict[str, str]:
+        """See ``Store.positions``."""
+        pattern = re.compile(re.escape(self._table) + r"-([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
+        positions = {}
+        offset = 0
+        while page := self._client.list_collections(_PAGE_SIZE, offset):
+            offset += len(page)
+            for found in page:
+                if name := pattern.fullmatch(found.name):
+                    self._check_shape(found)
+                    if _POSITION in found.metadata:
+                        positions[name[1]] = found.metadata[_POSITION]
+        return positions
+
+    @contextmanager
+    def _open(self, collection: str) -> Iterator[_Collection]:
+        yield _Collection(self._client, f"{self._table}-{collection}", self._shape, self._find(collection))
+
+    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
+        found = self._find(collection)
+        if found is None:
+            return []
+        fields = ["distances", "documents", "uris", "metadatas"]
+        result = found.query(query_embeddings=[vector], where={_HAS_EMBEDDING: True}, n_results=limit, include=fields)
+        matches = []
+        for id, distance, document, uri, metadata in zip(*(result[field][0] for field in ["ids", *fields])):
+            if self._distance == "l2":  # Chroma returns the square.
+                distance = math.sqrt(distance)
+            elif self._distance == "inner_product":  # Chroma returns one minus the product.
+                distance -= 1
+            row = _to_row(id, None, document, uri, metadata)
+            matches.append(Match(id, distance, row.document, row.uri, row.metadata))
+        return matches
+
+    def _check_id(self, id: str) -> None:
+        if not id:
+            raise PermanentError("an ID must not be empty")
+
+    def _find(self, collection: str) -> Any:
+        """Return the Chroma collection of one of ours, or ``None`` if there is none."""
+        try:
+            found = self._client.get_collection(f"{self._table}-{collection}", embedding_function=None)
+        except NotFoundError:
+            return None
+        self._check_shape(found)
+        return found
+
+    def _check_shape(self, found: Any) -> None:
+        shape = (found.metadata or {}).get(_SHAPE)
+        if shape != str(self._shape):
+            raise self._other_shape(shape or f"the collection {found.name!r}, which no feed has created")
+
+
+class _Shape(NamedTuple):
+    dimensions: int
+    distance: Distance
+
+    def __str__(self) -> str:
+        """Return the text that each collection's metadata has."""
+        return f"{self.dimensions} dimensions, {self.distance}"
+
+
+class _Collection:
+    def __init__(self, client: Any, name: str, shape: _Shape, found: Any) -> None:
+        self._client = client
+        self._name = name
+        self._shape = shape
+        self._chroma = found
+        """The collection in Chroma, or ``None`` until the first write."""
+
+    def position(self) -> str | None:
+        if self._chroma is None:
+            return None
+        position: str | None = self._client.get_collection(self._name, embedding_function=None).metadata.get(_POSITION)
+        return position
+
+    def read(self, ids: list[str], /) -> Iterator[Row]:
+        if self._chroma is None:
+            return
+        fields = ["embeddings", "documents", "uris", "metadatas"]
+        for page in _pages(ids):
+            result = self._chroma.get(page, include=fields)
+            for values in zip(*(result[field] for field in ["ids", *fields]), strict=True):
+                yield _to_row(*values)
+
+    def write(self, changes: Changes, position: str, /) -> None:
+        if self._chroma is None:
+            self._chroma = self._client.create_collection(
+                self._name,
+                configuration={"hnsw": {"space": _SPACES[self._shape.distance]}},
+                metadata={_SHAPE: str(self._shape)},
+                embedding_function=None,
+            )
+        for ids in _pages(changes.deletes):
+            self._chroma.delete(ids)
+        for rows in _pages(changes.upserts):
+            self._replace(rows)
+        self._chroma.modify(metadata={_SHAPE: str(self._shape), _POSITION: position})
+
+    def erase(self) -> None:
+        if self._chroma is None:
+            return
+        # Chroma 1.5.9 gives the lists in a deleted collection's rows to another collection: chroma-core/chroma#7594.
+        while ids := self._chroma.get(limit=_PAGE_SIZE, include=[])["ids"]:
+            self._chroma.delete(ids)
+        self._client.delete_collection(self._name)
+
+    def _replace(self, rows: list[Row]) -> None:
+        """Upsert rows, and overwrite whatever Chroma would keep of the old ones. A deletion first would not be atomic."""
+        ids = [row.id for row in rows]
+        old = self._chroma.get(ids, include=["metadatas"])
+        removals = {id: dict.fromkeys(metadata) for id, metadata in zip(old["ids"], old["metadatas"], strict=True)}
+        try:
+            self._chroma.upsert(
+                ids,
+                embeddings=[self._to_vector(row) for row in rows],
+                metadatas=[removals.get(row.id, {}) | _to_metadata(row) for row in rows],
+                documents=[row.document or "" for row in rows],
+                uris=[row.uri or "" for row in rows],
+            )
+        except Exception as error:
+            # The client has no class for this error, but raises it while it handles that of its HTTP library.
+            response = getattr(error.__context__, "response", None)
+            if getattr(response, "status_code", None) == 413:
+                raise PermanentError(str(error)) from error
+            raise
+
+    def _to_vector(self, row: Row) -> list[float]:
+        if row.embedding is not None:
+            return to_vector(row.embedding, self._shape.dimensions)
+        # Many equal vectors would cut off parts of the HNSW graph, so each placeholder is another one.
+        placeholder = np.random.default_rng(zlib.crc32(row.id.encode())).normal(size=self._shape.dimensions)
+        return to_vector(placeholder / np.linalg.norm(placeholder), self._shape.dimensions)
+
+
+def _pages(items: list[Any]) -> Iterator[list[Any]]:
+    for start in range(0, len(items), _PAGE_SIZE):
+        yield items[start : start + _PAGE_SIZE]
+
+
+def _is_representable(key: str, value: object) -> bool:
+    """Return whether Chroma keeps this entry of a row's metadata."""
+    if not key or key.startswith(("#", "$", "chroma:", "stratalog:")):
+        return False
+    if isinstance(value, list):
+        return bool(value) and all(map(_is_scalar, value))
+    return _is_scalar(value)
+
+
+def _is_scalar(value: object) -> bool:
+    return isinstance(value, str | int) or (isinstance(value, float) and math.isfinite(value))
+
+
+def _to_metadata(row: Row) -> dict[str, Any]:
+    plain = {key: value for key, value in row.metadata.items() if _is_representable(key, value)}
+    if sum(len(value) if isinstance(value, list) else 1 for value in plain.values()) > _MAX_VALUES:
+        raise PermanentError(f"the row {row.id!r:.64} has over {_MAX_VALUES} metadata values and list items")
+    details = {
+        "seq_id": row.seq_id,
+        "has_document": row.document is not None,
+        "has_uri": row.uri is not None,
+        "metadata": {key: value for key, value in row.metadata.items() if key not in plain},
+    }
+    return plain | {_HAS_EMBEDDING: row.embedding is not None, _DETAILS: to_json(details)}
+
+
+def _to_row(id: str, embedding: Any, document: str, uri: str, metadata: Mapping[str, Any]) -> Row:
+    details = json.loads(metadata[_DETAILS])
+    plain = {key: value for key, value in metadata.items() if key not in (_HAS_EMBEDDING, _DETAILS)}
+    return Row(
+        id,
+        details["seq_id"],
+        embedding if metadata[_HAS_EMBEDDING] else None,
+        document if details["has_document"] else None,
+        uri if details["has_uri"] else None,
+        plain | details["metadata"],
+    )

@@ -1,0 +1,289 @@
+"""A store in PostgreSQL with pgvector. It needs the extra ``pgvector``."""
+
+# The client is optional.
+# mypy: disable-error-code="import-not-found"
+
+from __future__ import annotations
+
+import math
+import socket
+import threading
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from .._native import LogRecord
+from ..errors import InvalidArgumentError, PermanentError, TimedOutError
+from ..rows import Changes, Row
+from ._embeddings import Embed
+from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, to_json, to_vector
+
+with needs_extra("pgvector"):
+    import psycopg
+    from psycopg.conninfo import conninfo_to_dict, make_conninfo
+    from psycopg.rows import tuple_row
+    from psycopg_pool import ConnectionPool
+
+__all__ = ["PgVector"]
+
+_MAX_WRITERS = 4
+"""The number of collections that are written at once. The rest of the pool remains for searches."""
+_MAX_ID_BYTES = 2000
+"""An entry of a B-tree index has at most 2,704 bytes."""
+_MAX_INDEXED_DIMENSIONS = 2000
+"""The limit of an HNSW index, according to pgvector's README."""
+
+_OPERATORS = {"cosine": "<=>", "l2": "<->", "inner_product": "<#>"}
+_OPERATOR_CLASSES = {"cosine": "vector_cosine_ops", "l2": "vector_l2_ops", "inner_product": "vector_ip_ops"}
+
+_CONNECTION_DEFAULTS = {
+    # After a failover, the former primary may come back as a standby.
+    "target_session_attrs": "read-write",
+    # These end the setup of a connection to a server that has disappeared from the network.
+    "connect_timeout": "10",
+    "keepalives_idle": "10",
+    "keepalives_interval": "5",
+    "tcp_user_timeout": "30000",
+}
+
+# Behind PgBouncer, a setting must not outlive its transaction.
+_BEGIN = """select to_regclass(%(table)s) is not null, set_config('statement_timeout', %(timeout)s, true),
+    set_config('idle_in_transaction_session_timeout', %(timeout)s, true)"""
+_COLUMNS = """select attname::text, format_type(atttypid, atttypmod) from pg_attribute
+    where attrelid = to_regclass(%s) and attnum > 0 and not attisdropped"""
+_INDEXED_DISTANCES = """select opcname::text from pg_index join pg_opclass on pg_opclass.oid = indclass[0]
+    where indrelid = to_regclass(%s) and opcname = any(%s)"""
+
+
+class PgVector(VectorStore):
+    """Keeps all collections in one table of PostgreSQL, with pgvector 0.8 or newer. Its transactions reject late writes.
+
+    The table has an HNSW index, unless it has more than the 2,000 dimensions that pgvector can index. A collection's
+    position is in its row without an ``id``. The same search as ``search`` is::
+
+        begin;
+        set local hnsw.iterative_scan = strict_order;
+        select id from items where collection = %(collection)s and embedding is not null
+        order by embedding <=> %(vector)s::vector limit 10;
+        commit;
+
+    Here ``collection`` is ``ingest.collection(name).id``. All collections share the index, so without the iterative scan a
+    small one can get too few results.
+
+    A record is rejected if it has a NUL character, an ID of over 2,000 bytes, or NaN or infinity in its metadata.
+
+    Args:
+        database: A connection string, or your own ``psycopg_pool.ConnectionPool``. The feed uses up to four connections at
+            once. Behind PgBouncer, create your pool with ``kwargs={"prepare_threshold": None}``.
+        table: The table's name, which is case-sensitive, and may start with a schema and a dot.
+        timeout: The number of seconds that one transaction may take. That includes the call of ``embed`` for its batch.
+
+    ``VectorStore`` describes the other arguments.
+    """
+
+    def __init__(
+        self,
+        database: str | ConnectionPool[Any],
+        *,
+        table: str = "items",
+        dimensions: int,
+        distance: Distance = "cosine",
+        embed: Embed | None = None,
+        timeout: float = 30.0,
+    ) -> None:
+        super().__init__(table, dimensions, distance, embed)
+        if not 0 < timeout < math.inf:
+            raise InvalidArgumentError(f"timeout: expected a positive number of seconds, found {timeout!r}")
+        self._timeout = timeout
+        self._name = ".".join(f'"{part}"' for part in table.split("."))
+        self._close_pool = None
+        if isinstance(database, str):
+            self._pool = _open_pool(database)
+            self._close_pool = weakref.finalize(self, self._pool.close)
+        elif isinstance(database, ConnectionPool):
+            self._pool = database
+        else:
+            raise InvalidArgumentError(
+                f"database: expected a connection string or a ConnectionPool, found {type(database)}"
+            )
+        self._writers = threading.Semaphore(max(1, min(_MAX_WRITERS, self._pool.max_size - 1)))
+        try:
+            self._check_shape()
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close the connections, unless they belong to your own pool. This also happens when the store is collected."""
+        if self._close_pool is not None:
+            self._close_pool()
+
+    def positions(self) -> dict[str, str]:
+        """See ``Store.positions``."""
+        with self._transaction() as cursor:
+            return dict(cursor.execute(f"select collection::text, position from {self._name} where id is null"))
+
+    def _check_id(self, id: str) -> None:
+        if len(id.encode()) > _MAX_ID_BYTES or "\0" in id:
+            raise PermanentError(f"an ID must have at most {_MAX_ID_BYTES} bytes, and must not contain NUL")
+
+    def _check_fields(self, record: LogRecord) -> None:
+        check_standard_json(record.metadata)
+        without_backslashes = to_json([record.document, record.uri, record.metadata]).replace(r"\\", "")
+        if r"\u0000" in without_backslashes:
+            raise PermanentError("a text must not contain NUL")
+
+    @contextmanager
+    def _open(self, collection: str) -> Iterator[_Collection]:
+        if not self._writers.acquire(timeout=self._timeout):
+            raise TimedOutError(f"other collections have kept the store's connections busy for {self._timeout} s")
+        try:
+            with self._transaction() as cursor:
+                cursor.execute("select pg_advisory_xact_lock(hashtext(%s), hashtext(%s))", [self._name, collection])
+                yield _Collection(cursor, self._name, self._dimensions, collection)
+        finally:
+            self._writers.release()
+
+    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
+        select = f"""select id, embedding {_OPERATORS[self._distance]} %s::vector as distance, document, uri, metadata
+            from {self._name} where collection = %s and embedding is not null order by distance limit %s"""
+        with self._transaction() as cursor:
+            cursor.execute("set local hnsw.iterative_scan = strict_order")
+            return [Match(*values) for values in cursor.execute(select, [vector, collection, limit])]
+
+    @contextmanager
+    def _transaction(self) -> Iterator[psycopg.Cursor[Any]]:
+        with self._pool.connection() as connection, _deadline(connection.fileno(), self._timeout):
+            try:
+                with connection.transaction(), connection.cursor(binary=True, row_factory=tuple_row) as cursor:
+                    settings = {"table": self._name, "timeout": f"{math.ceil(self._timeout * 1000)}ms"}
+                    [(has_table, *_)] = cursor.execute(_BEGIN, settings)
+                    if not has_table:
+                        connection.execute(self._schema(), prepare=False)
+                    yield cursor
+            except psycopg.errors.ReadOnlySqlTransaction:
+                connection.close()  # The pool then connects again, and may find the new primary.
+                raise
+
+    def _columns(self) -> dict[str, str]:
+        return {
+            "collection": "uuid",
+            "id": "text",
+            "seq_id": "bigint",
+            "embedding": f"vector({self._dimensions})",
+            "document": "text",
+            "uri": "text",
+            "metadata": "jsonb",
+            "position": "text",
+        }
+
+    def _schema(self) -> str:
+        """Return the statements that create the table, unless another transaction has just done so."""
+        columns = ", ".join(f"{name} {type}" for name, type in self._columns().items())
+        vector_index = f"create index on {self._name} using hnsw (embedding {_OPERATOR_CLASSES[self._distance]});"
+        # A publication refuses the changes of a table that has neither a primary key nor a replica identity.
+        # The server names the indexes, because a table that was renamed keeps the names of its own.
+        return f"""
+            select pg_advisory_xact_lock(hashtext('stratalog'));
+            create extension if not exists vector;
+            do $$ begin
+                create table {self._name} ({columns}, unique (collection, id));
+                alter table {self._name} replica identity full;
+                create unique index on {self._name} (collection) where id is null;
+                {vector_index if self._dimensions <= _MAX_INDEXED_DIMENSIONS else ""}
+            exception when duplicate_table then end $$"""
+
+    def _check_shape(self) -> None:
+        with self._transaction() as cursor:
+            columns = dict(cursor.execute(_COLUMNS, [self._name]))
+            cursor.execute(_INDEXED_DISTANCES, [self._name, list(_OPERATOR_CLASSES.values())])
+            indexed = [name for (name,) in cursor]
+        if not self._columns().items() <= columns.items():
+            raise self._other_shape("the columns " + ", ".join(f"{name} {type}" for name, type in columns.items()))
+        if indexed and _OPERATOR_CLASSES[self._distance] not in indexed:
+            raise self._other_shape(f"an index with {indexed[0]}")
+
+
+class _Collection:
+    def __init__(self, cursor: psycopg.Cursor[Any], table: str, dimensions: int, collection: str) -> None:
+        self._cursor = cursor
+        self._table = table
+        self._dimensions = dimensions
+        self._collection = collection
+
+    def position(self) -> str | None:
+        select = f"select position from {self._table} where collection = %s and id is null"
+        found = self._cursor.execute(select, [self._collection]).fetchone()
+        return None if found is None else str(found[0])
+
+    def read(self, ids: list[str], /) -> list[Row]:
+        select = f"""select id, seq_id, embedding::real[], document, uri, metadata from {self._table}
+            where collection = %s and id = any(%s)"""
+        return [Row(*values) for values in self._cursor.execute(select, [self._collection, ids])]
+
+    def write(self, changes: Changes, position: str, /) -> None:
+        if changes.deletes:
+            delete = f"delete from {self._table} where collection = %s and id = any(%s)"
+            self._cursor.execute(delete, [self._collection, changes.deletes])
+        if changes.upserts:
+            upsert = f"""insert into {self._table} (collection, id, seq_id, embedding, document, uri, metadata)
+                values (%s, %s, %s, %b::float8[], %s, %s, %s) on conflict (collection, id) do update
+                set seq_id = excluded.seq_id, embedding = excluded.embedding, document = excluded.document,
+                    uri = excluded.uri, metadata = excluded.metadata"""
+            self._cursor.executemany(upsert, [self._to_values(row) for row in changes.upserts])
+        save = f"""insert into {self._table} (collection, position) values (%s, %s)
+            on conflict (collection) where id is null do update set position = excluded.position"""
+        self._cursor.execute(save, [self._collection, position])
+
+    def erase(self) -> None:
+        self._cursor.execute(f"delete from {self._table} where collection = %s", [self._collection])
+
+    def _to_values(self, row: Row) -> tuple[object, ...]:
+        vector = None if row.embedding is None else to_vector(row.embedding, self._dimensions)
+        return self._collection, row.id, row.seq_id, vector, row.document, row.uri, to_json(row.metadata)
+
+
+def _open_pool(database: str) -> ConnectionPool[Any]:
+    given = conninfo_to_dict(database)
+    conninfo = make_conninfo(
+        database, **{name: value for name, value in _CONNECTION_DEFAULTS.items() if name not in given}
+    )
+    # A pool would hide the reason, such as a wrong password, behind its timeout.
+    psycopg.connect(conninfo).close()
+    return ConnectionPool(
+        conninfo,
+        kwargs={"prepare_threshold": None},  # Behind PgBouncer, a prepared statement must not outlive its transaction.
+        min_size=_MAX_WRITERS + 1,
+        max_size=2 * _MAX_WRITERS,
+        timeout=5,
+        reconnect_timeout=5,
+        open=True,
+    )
+
+
+@contextmanager
+def _deadline(descriptor: int, seconds: float) -> Iterator[None]:
+    """Cut a connection if the block takes too long. A server that hangs cannot enforce its own timeouts."""
+    has_expired = threading.Event()
+
+    def cut() -> None:
+        has_expired.set()
+        with suppress(OSError):  # The server may have been quicker.
+            link.shutdown(socket.SHUT_RDWR)
+
+    with socket.socket(fileno=socket.dup(descriptor)) as link:
+        timer = threading.Timer(seconds, cut)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        except psycopg.Error as error:
+            if has_expired.is_set():
+                raise TimedOutError(
+                    f"a transaction has taken more than {seconds} s; if the server is healthy and the model is slow, "
+                    "raise the store's timeout, or lower the feed's max_batch_records"
+                ) from error
+            raise
+        finally:
+            timer.cancel()
