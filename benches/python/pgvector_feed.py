@@ -1,8 +1,8 @@
-"""Compares single writes through the log and ``docs/examples/feed_pgvector.py`` with the same writes to pgvector.
+"""Compares single writes through the log and ``stratalog.stores.pgvector`` with the same writes to pgvector.
 
     TEST_SERVER=pgvector src/postgres/cluster --one python benches/python/pgvector_feed.py
 
-Each measurement starts with an empty log and an empty table that has an HNSW index. It needs the example's packages and pgvector's.
+Each measurement starts with an empty log and an empty table that has an HNSW index. It needs the extra ``pgvector``, and the package of that name.
 """
 
 import argparse
@@ -23,13 +23,14 @@ import numpy as np
 import psycopg
 import stratalog
 from pgvector.psycopg import register_vector
+from stratalog.stores.pgvector import PgVector
 
 ROOT = Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "docs/examples"))
-import feed_pgvector as example  # noqa: E402
-
-# The direct writes use pgvector's binary format, which is faster than the example's arrays.
-UPSERT = example.UPSERT.replace("%b::float8[]", "%s")
+# The direct writes use pgvector's binary format, which is faster than the store's arrays.
+UPSERT = """insert into items values (%s, %s, %s, %s, %s, %s, %s) on conflict (collection, id) do update
+    set seq_id = excluded.seq_id, embedding = excluded.embedding, document = excluded.document,
+        uri = excluded.uri, metadata = excluded.metadata"""
+DIMENSIONS = 384
 PRODUCERS = 16
 COLUMNS = ["Rows/s", "Acknowledged p50, ms", "p99", "Searchable p50, ms", "p99"]
 
@@ -38,7 +39,7 @@ def make_records(count):
     """Repeat the sample with noise, because an HNSW index stores equal vectors only once."""
     with gzip.open(ROOT / "tests/data/debian-packages-minilm-1000.jsonl.gz") as lines:
         sample = [json.loads(line) for line in lines]
-    noise = np.random.default_rng(1).normal(0, 0.02, (count, example.DIMENSIONS))
+    noise = np.random.default_rng(1).normal(0, 0.02, (count, DIMENSIONS))
     records = [sample[n % len(sample)] | {"id": str(n), "operation": "upsert"} for n in range(count)]
     return [record | {"embedding": np.float32(record["embedding"] + noise[n])} for n, record in enumerate(records)]
 
@@ -52,7 +53,7 @@ def direct(url, store, directory):
             register_vector(connection)
 
         def write(producer, record):
-            fields = [record["embedding"], record["document"], None, example.to_json(record["metadata"])]
+            fields = [record["embedding"], record["document"], None, json.dumps(record["metadata"])]
             connections[producer].execute(UPSERT, [uuid.UUID(int=producer), record["id"], 1, *fields])
             store.stored_at[record["id"]] = time.perf_counter()
 
@@ -64,7 +65,7 @@ def through_log(url, store, directory):
     """Yield a function that appends a record to its producer's collection, and wait for the consumer afterwards."""
     with (
         tempfile.TemporaryDirectory(dir=directory) as path,
-        stratalog.Ingest.open(path, max_callback_threads=example.WRITERS) as ingest,
+        stratalog.Ingest.open(path) as ingest,
         ingest.feed(store, "pgvector") as feed,
     ):
         yield lambda producer, record: ingest.collection(f"tenant-{producer}").append([record])
@@ -72,11 +73,11 @@ def through_log(url, store, directory):
             feed.wait_for(info.id, info.last_seq_id)
 
 
-class TimedStore(example.PgVector):
+class TimedStore(PgVector):
     """Notes when each row is committed."""
 
     def __init__(self, url, stored_at):
-        super().__init__(url)
+        super().__init__(url, dimensions=DIMENSIONS)
         self.stored_at = stored_at
 
     @contextmanager
@@ -108,8 +109,6 @@ def measure(writer, url, directory, records, rate):
             acknowledged_at[id] = time.perf_counter()
 
     with closing(TimedStore(url, stored_at)) as store, psycopg.connect(url, autocommit=True) as connection:
-        store.pool.wait()
-        store.positions()  # This creates the table.
         connection.execute("checkpoint")
         with writer(url, store, directory) as write, ThreadPoolExecutor(PRODUCERS) as threads:
             start = time.perf_counter()
