@@ -54,7 +54,7 @@ class Qdrant(VectorStore):
 
     Args:
         client: Your client, such as ``QdrantClient(url, timeout=30)``. A client in local mode is not thread-safe, so use it
-            only through stores while the feed runs.
+            only through stores while the feed runs. On macOS, it also needs ``force_disable_check_same_thread=True``.
         table: The name of the collection in Qdrant.
 
     ``VectorStore`` describes the other arguments.
