@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use stratalog::ingest::{Collection, Ingest, IngestOptions, Operation, OperationRecord};
+use stratalog::SeqId;
+use stratalog::ingest::{Collection, Feed, Ingest, IngestOptions, Operation, OperationRecord};
 use stratalog::storage::MemoryStorage;
 use testkit::faults::FaultyStorage;
 
@@ -68,22 +69,36 @@ fn failed_save_is_retried_without_applying_records_twice() {
         OperationRecord::add("b").embedding([1.0, 1.0]),
     ];
     let last = collection.append(&records).unwrap().last_seq_id().unwrap();
-    // The first call looks for the saved index.
+    // The first call lists the saved graphs.
     files.hooks.fail_nth(2, false);
-    let index = VectorIndex::open(&ingest, "vectors", Arc::new(files), 2, 1).unwrap();
-    index.subscription.wait_for(last, None).unwrap();
-    assert_eq!(index.subscription.status().failures, 1);
-    assert_eq!(index.search(&[1.0, 0.0], 3).unwrap(), ["a", "b"]);
-    assert_eq!(collection.read(..).unwrap().count(), 0, "the saved records must be purged");
+    let index = VectorIndex::open(Arc::new(files), 2, 1).unwrap();
+    ingest.feed(Arc::clone(&index), "index").unwrap().wait_for("vectors", last, None).unwrap();
+    assert_eq!(index.search("vectors", &[1.0, 0.0], 3).unwrap(), ["a", "b"]);
+}
+
+#[test]
+fn deleted_collection_stays_empty_after_a_restart() {
+    let (ingest, files) = (Ingest::ephemeral().unwrap(), Arc::new(MemoryStorage::new()));
+    let index = VectorIndex::open(files.clone(), 2, 1).unwrap();
+    let feed = ingest.feed(Arc::clone(&index), "index").unwrap();
+    let seq_id =
+        ingest.submit_embedding("vectors", &OperationRecord::add("a").embedding([1.0, 0.0])).unwrap();
+    feed.wait_for("vectors", seq_id, None).unwrap();
+    let saved = || VectorIndex::open(files.clone(), 2, 1).unwrap().search("vectors", &[1.0, 0.0], 1).unwrap();
+    assert_eq!(saved(), ["a"]);
+    ingest.delete_log("vectors").unwrap();
+    testkit::wait_until("the deletion has been delivered", || feed.status().unwrap().is_empty());
+    assert_eq!(saved(), [""; 0]);
 }
 
 #[test]
 fn wrong_dimensions_stop_the_index() {
     let ingest = Ingest::ephemeral().unwrap();
-    let index = VectorIndex::open(&ingest, "vectors", Arc::new(MemoryStorage::new()), 2, 1).unwrap();
+    let feed =
+        ingest.feed(VectorIndex::open(Arc::new(MemoryStorage::new()), 2, 1).unwrap(), "index").unwrap();
     let collection = ingest.collection("vectors");
     collection.append(&[OperationRecord::add("a").embedding([1.0])]).unwrap();
-    assert!(catch_up(&index, &collection).unwrap_err().to_string().contains("a: expected 2 floats"));
+    assert!(catch_up(&feed, &collection).unwrap_err().to_string().contains("a: expected 2 floats"));
 }
 
 fn vector(rng: &mut Rng) -> Vec<f32> {
@@ -108,13 +123,17 @@ fn advance(model: &mut BTreeMap<String, Vec<f32>>, mut rng: Rng) -> OperationRec
 }
 
 /// Waits for the index, but not for its retries.
-fn catch_up(index: &VectorIndex, collection: &Collection) -> Result {
+fn catch_up(feed: &Feed, collection: &Collection) -> Result {
+    let last = collection.stats()?.last_seq_id;
+    if last == SeqId(0) {
+        return Ok(());
+    }
     loop {
-        match index.subscription.wait_for(collection.stats()?.last_seq_id, Duration::from_millis(2)) {
+        match feed.wait_for(collection.id(), last, Duration::from_millis(2)) {
             Err(stratalog::Error::TimedOut { .. }) => {}
             result => return Ok(result?),
         }
-        if let Some(error) = index.subscription.status().last_error {
+        if let Some(error) = feed.status()?.into_iter().find_map(|entry| entry.last_error) {
             return Err(error.into());
         }
     }
@@ -122,8 +141,8 @@ fn catch_up(index: &VectorIndex, collection: &Collection) -> Result {
 
 /// Checks that an exact search ranks every vector of the model, and nothing else, by its cosine to the query.
 fn check(index: &VectorIndex, model: &BTreeMap<String, Vec<f32>>, query: &[f32]) {
-    assert!(index.search(query, 100).unwrap().iter().all(|id| model.contains_key(id)));
-    let mut found = index.search_exact(query, 100).unwrap();
+    assert!(index.search("vectors", query, 100).unwrap().iter().all(|id| model.contains_key(id)));
+    let mut found = index.search_exact("vectors", query, 100).unwrap();
     let dot = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f32>();
     let scores = found.iter().filter_map(|id| model.get(id)).map(|v| dot(v, query) / dot(v, v).sqrt());
     assert!(scores.is_sorted_by(|a, b| a + 1e-4 >= *b), "wrong order: {found:?}");
@@ -134,7 +153,8 @@ fn check(index: &VectorIndex, model: &BTreeMap<String, Vec<f32>>, query: &[f32])
 fn workload(session: &mut Session<'_>) -> Result {
     let ingest = IngestOptions::new().wrap(session.log.clone())?;
     let collection = ingest.collection("vectors");
-    let index = VectorIndex::open(&ingest, "vectors", Arc::clone(&session.files), DIMENSIONS, 6)?;
+    let index = VectorIndex::open(Arc::clone(&session.files), DIMENSIONS, 6)?;
+    let feed = ingest.feed(Arc::clone(&index), "index")?;
     let recovered = collection.log_offsets()?.end.previous().0;
     assert!(recovered >= session.floor, "lost the records after {recovered}");
     let mut model = BTreeMap::new();
@@ -143,7 +163,7 @@ fn workload(session: &mut Session<'_>) -> Result {
     for step in recovered + 1..=recovered + session.steps {
         let mut rng = session.rng(!step);
         if step == recovered + 1 || rng.u8(..4) == 0 {
-            catch_up(&index, &collection)?;
+            catch_up(&feed, &collection)?;
             check(&index, &model, &vector(&mut rng));
         }
         collection.append(&[advance(&mut model, session.rng(step))])?;
