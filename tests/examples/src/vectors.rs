@@ -71,9 +71,12 @@ fn failed_save_is_retried_without_applying_records_twice() {
     let last = collection.append(&records).unwrap().last_seq_id().unwrap();
     // The first call lists the saved graphs.
     files.hooks.fail_nth(2, false);
-    let index = VectorIndex::open(Arc::new(files), 2, 1).unwrap();
-    ingest.feed(Arc::clone(&index), "index").unwrap().wait_for("vectors", last, None).unwrap();
-    assert_eq!(index.search("vectors", &[1.0, 0.0], 3).unwrap(), ["a", "b"]);
+    let files = Arc::new(files);
+    let feed = ingest.feed(VectorIndex::open(files.clone(), 2, 1).unwrap(), "index").unwrap();
+    feed.wait_for("vectors", last, None).unwrap();
+    assert_eq!(ingest.status().unwrap().subscriptions.iter().map(|status| status.failures).sum::<u64>(), 1);
+    let saved = VectorIndex::open(files, 2, 1).unwrap();
+    assert_eq!(saved.search("vectors", &[1.0, 0.0], 3).unwrap(), ["a", "b"]);
 }
 
 #[test]
@@ -128,6 +131,8 @@ fn catch_up(feed: &Feed, collection: &Collection) -> Result {
     if last == SeqId(0) {
         return Ok(());
     }
+    // Until the feed has repaired what a crash has undone, it rightly reports errors.
+    while !feed.wait_until_compared(Duration::from_millis(2))? {}
     loop {
         match feed.wait_for(collection.id(), last, Duration::from_millis(2)) {
             Err(stratalog::Error::TimedOut { .. }) => {}

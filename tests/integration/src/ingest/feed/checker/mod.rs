@@ -26,7 +26,7 @@ fn all_short_histories() {
 }
 
 #[test]
-fn random_histories() {
+fn some_random_histories() {
     check(random(sized(150, 600)));
 }
 
@@ -38,7 +38,7 @@ fn all_short_histories_exhaustive() {
 
 #[test]
 #[ignore = "slow; run by .ci/run extended"]
-fn random_histories_exhaustive() {
+fn many_random_histories_exhaustive() {
     check(random(20_000));
 }
 
