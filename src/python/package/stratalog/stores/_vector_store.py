@@ -85,7 +85,7 @@ class VectorStore(ABC):
                     "query: this store cannot search for a text; pass a vector, or give it embed"
                 )
             query = self._model.embed([query])[0]
-        return self._search(str(_native.Store.stream_id(collection)), to_vector(query, self._dimensions), limit)
+        return self._search(str(_native.Log.stream_id(collection)), to_vector(query, self._dimensions), limit)
 
     def check(self, record: _native.LogRecord, /) -> None:
         """See ``Store.check``."""
@@ -107,7 +107,7 @@ class VectorStore(ABC):
     def open(self, collection: str, /) -> Iterator[StoredCollection]:
         """See ``Store.open``."""
         # Some stores put the ID into a filter or a name, so it must not be an arbitrary text.
-        with self._open(str(_native.Store.stream_id(collection))) as stored:
+        with self._open(str(_native.Log.stream_id(collection))) as stored:
             yield stored if self._model is None else EmbeddingCollection(stored, self._model)
 
     def __repr__(self) -> str:

@@ -22,7 +22,7 @@ from chromadb.db.impl.sqlite import SqliteDB
 
 from ... import _native
 from ...errors import DivergedError
-from ..log.files import sync_path
+from ..store.files import sync_path
 
 logger = logging.getLogger("stratalog")
 

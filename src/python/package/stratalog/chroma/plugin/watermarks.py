@@ -9,7 +9,7 @@ from uuid import UUID
 
 from chromadb.config import Settings
 
-from ..log.files import sync_path
+from ..store.files import sync_path
 
 # A segment without a row has persisted nothing, so it blocks all purging.
 _WATERMARK_QUERY = """
