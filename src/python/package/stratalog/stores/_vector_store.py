@@ -107,7 +107,7 @@ class VectorStore(ABC):
     def open(self, collection: str, /) -> Iterator[StoredCollection]:
         """See ``Store.open``."""
         # Some stores put the ID into a filter or a name, so it must not be an arbitrary text.
-        with self._open(str(_native.Store.stream_id(collection))) as stored:
+        with self._open(str(UUID(collection))) as stored:
             yield stored if self._model is None else EmbeddingCollection(stored, self._model)
 
     def __repr__(self) -> str:
