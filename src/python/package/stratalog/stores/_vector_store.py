@@ -85,7 +85,7 @@ class VectorStore(ABC):
                     "query: this store cannot search for a text; pass a vector, or give it embed"
                 )
             query = self._model.embed([query])[0]
-        return self._search(str(_native.Store.stream_id(collection)), to_vector(query, self._dimensions), limit)
+        return self._search(str(_native.Log.stream_id(collection)), to_vector(query, self._dimensions), limit)
 
     def check(self, record: _native.LogRecord, /) -> None:
         """See ``Store.check``."""
