@@ -181,8 +181,8 @@ def test_sqlite_is_right_after_a_random_mix(pipeline: Pipeline) -> None:
 
 
 @each_log
-def test_sqlite_without_positions_is_wrong_after_a_random_mix(pipeline: Pipeline) -> None:
-    pipeline.run_random_mix(0, 3, "--forget-positions")
+def test_sqlite_with_separate_positions_is_wrong_after_a_random_mix(pipeline: Pipeline, tmp_path: Path) -> None:
+    pipeline.run_random_mix(0, 3, f"--positions={tmp_path / 'positions.db'}")
     assert pipeline.rows() != pipeline.model
 
 
