@@ -84,16 +84,23 @@ pub(super) fn before_read(
     Ok(())
 }
 
-/// Checks the cursor before the first batch of a turn, and waits for the lease, which the read may have outlasted.
+/// Checks the cursor before the first batch of a turn, and waits for the lease, which the read through `last` may have outlasted.
 pub(super) fn before_callback(
     log: &dyn AnyLog,
     subscription: &Subscription,
     task: &mut Task,
+    last: SeqId,
     starts_turn: bool,
 ) -> Result<(), Outcome> {
     let Some(supervision) = &subscription.options.supervision else { return Ok(()) };
     if starts_turn && has_cursor_moved(log, subscription, task) {
         return Err(displace(subscription));
+    }
+    if supervision.lease.0() != LeaseState::Valid {
+        wait_for_lease(log, subscription, supervision, task)?;
+        // The cause may have been a failover, which has lost the batch.
+        log.check_position(subscription.stream, last)
+            .map_err(|error| Outcome::Unreachable(error.to_string()))?;
     }
     wait_for_lease(log, subscription, supervision, task)
 }
