@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stratalog::ingest::{Feed, FeedOptions, Ingest, OperationRecord};
 use stratalog::{Error, SeqId, StreamId, SubscriptionState};
-use testkit::store::{BAD_DOCUMENT, MemoryStore, Point};
+use testkit::store::{BAD_DOCUMENT, MemoryStore, Point, Tables};
 use testkit::{TIMEOUT, sized, wait_until};
 
 use crate::restores::Deployment;
@@ -118,6 +118,24 @@ fn log_and_store_that_go_back_together_still_agree() {
         feed.wait_for("a", append(&deployment.connect(), "a", "z"), TIMEOUT).unwrap();
         assert_eq!((store.ids("a"), feed.diverged().unwrap()), (format!("{expected}z"), vec![]));
     }
+}
+
+#[test]
+fn new_collection_is_delivered_again_if_its_cursor_and_its_rows_are_lost() {
+    let log = TestLog::new();
+    let mut deployment = Deployment::new(&log);
+    let store = MemoryStore::new(true);
+    let feed = deployment.connect().feed(Arc::clone(&store), options()).unwrap();
+    let mut backup = None;
+    deployment.serve_after(&log, |ingest| {
+        append(ingest, "a", "x");
+        backup = Some(backup_of(&log));
+    });
+    feed.wait_for("a", deployment.ingest().collection("a").stats().unwrap().last_seq_id, TIMEOUT).unwrap();
+
+    let backup = backup.unwrap();
+    deployment.serve_after(&backup, |_| store.restore(&Tables::new()));
+    wait_until("the store is equal again", || store.ids("a") == "x" && feed.status().unwrap().is_empty());
 }
 
 #[test]
