@@ -32,6 +32,7 @@ UPSERT = """insert into items values (%s, %s, %s, %s, %s, %s, %s) on conflict (c
         uri = excluded.uri, metadata = excluded.metadata"""
 DIMENSIONS = 384
 PRODUCERS = 16
+WRITERS = 4
 COLUMNS = ["Rows/s", "Acknowledged p50, ms", "p99", "Searchable p50, ms", "p99"]
 
 
@@ -65,7 +66,7 @@ def through_log(url, store, directory):
     """Yield a function that appends a record to its producer's collection, and wait for the consumer afterwards."""
     with (
         tempfile.TemporaryDirectory(dir=directory) as path,
-        stratalog.Ingest.open(path) as ingest,
+        stratalog.Ingest.open(path, max_callback_threads=WRITERS) as ingest,
         ingest.feed(store, "pgvector") as feed,
     ):
         yield lambda producer, record: ingest.collection(f"tenant-{producer}").append([record])

@@ -71,11 +71,14 @@ class PgVector(VectorStore):
     Here ``collection`` is ``ingest.collection(name).id``. All collections share the index, so without the iterative scan a
     small one can get too few results.
 
+    Up to four collections are written at once. Opening the log with ``max_callback_threads=4`` can raise the rate, because
+    the other collections' batches then keep growing while they wait.
+
     A record is rejected if it has a NUL character, an ID of over 2,000 bytes, or NaN or infinity in its metadata.
 
     Args:
-        database: A connection string, or your own ``psycopg_pool.ConnectionPool``. The feed uses up to four connections at
-            once. Behind PgBouncer, create your pool with ``kwargs={"prepare_threshold": None}``.
+        database: A connection string, or your own ``psycopg_pool.ConnectionPool``. Behind PgBouncer, create your pool with
+            ``kwargs={"prepare_threshold": None}``.
         table: The table's name, which is case-sensitive, and may start with a schema and a dot.
         timeout: The number of seconds that one transaction may take. That includes the call of ``embed`` for its batch.
 
