@@ -20,7 +20,9 @@ from .ingest import Ingest
 from .records import OperationRecord, SparseVector
 from .rows import Changes, Row
 from .stores import Store, StoredCollection
-from .stores._vector_store import positive_integer, to_json
+from .stores._arguments import positive_integer
+from .stores._protocol import check_methods
+from .stores._vector_store import to_json
 
 __all__ = ["check_store"]
 
@@ -45,11 +47,14 @@ def check_store(store: Store, dimensions: int | None) -> None:
 
     Args:
         store: The store, as you would pass it to ``Ingest.feed``.
-        dimensions: The length of the store's embeddings, or ``None`` if it computes its own or keeps none.
+        dimensions: The length of the store's embeddings, or ``None`` if it has ``embed``, is a ``WithEmbeddings``, or
+            keeps no embeddings.
 
     Raises:
         AssertionError: The store breaks a rule. The message says what was seen, and what to change.
+        InvalidArgumentError: The store lacks a method, or defines one with ``async def``.
     """
+    check_methods(store, Store)
     if dimensions is not None:
         dimensions = positive_integer("dimensions", dimensions)
     breaches: dict[str, Exception] = {}
@@ -114,6 +119,7 @@ class _Trial:
         collection = collection or self.collection
         self.positions.setdefault(collection, None)
         with self.store.open(collection) as stored:
+            check_methods(stored, StoredCollection)
             yield stored
 
     def write(self, upserts: Sequence[Row] = (), deletes: Sequence[str] = (), collection: str | None = None) -> None:
@@ -169,14 +175,29 @@ class _Trial:
             "document": found.document == written.document,
             "uri": found.uri == written.uri,
             # A store may return a sparse vector as a dict.
-            "metadata": json.loads(to_json(found.metadata or {})) == json.loads(to_json(written.metadata)),
+            "metadata": _is_same(json.loads(to_json(found.metadata or {})), json.loads(to_json(written.metadata))),
         }
         for field, holds in is_equal.items():
             actual, expected = getattr(found, field), getattr(written, field)
             if not holds:
                 raise _Breach(
-                    f"the {field} of the row {written.id!r:.40} is {actual!r:.80} instead of {expected!r:.80}"
+                    f"the {field} of the row {written.id!r:.40} is {actual!r:.200} instead of {expected!r:.200}"
                 )
+
+
+def _is_same(found: Any, written: Any) -> bool:
+    """Compare two JSON values. A float may become an equal integer or change its last digit, but a bool must stay one."""
+    match written:
+        case dict():
+            return isinstance(found, dict) and found.keys() == written.keys() and all(
+                _is_same(found[key], value) for key, value in written.items()
+            )
+        case list():
+            return isinstance(found, list) and len(found) == len(written) and all(map(_is_same, found, written))
+        case float():
+            return type(found) in (int, float) and math.isclose(found, written, rel_tol=1e-14)
+        case _:
+            return isinstance(found, bool) == isinstance(written, bool) and bool(found == written)
 
 
 def _new_position() -> str:
@@ -244,7 +265,8 @@ def _passes_on_exceptions(trial: _Trial) -> None:
     "read returns each row as it was written, and write accepts such a row.", "Store every field, and convert it back."
 )
 def _returns_rows(trial: _Trial) -> None:
-    row = trial.row("a", metadata={"text": "é", "digits": "1", "integer": 2, "float": 0.5, "flag": True})
+    metadata = {"Text": "Éé", "digits": "1", "integer": 2, "zero": 0, "float": 0.1, "yes": True, "no": False}
+    row = trial.row("a", metadata=metadata)
     trial.write([row])
     trial.expect_rows([row], absent=["b"])
     # An update of the metadata passes on the embedding in the form that `read` has returned.
@@ -459,17 +481,17 @@ def _stores_or_rejects_unusual_records(trial: _Trial) -> None:
         except PermanentError:
             pass
         except Exception as error:
-            problems.append(f"with {fields!r:.60}, {_describe(error)}")
+            problems.append(f"with {fields!r:.100}, {_describe(error)}")
     _require(not problems, "\n  Seen: ".join(problems))
 
 
 def _unusual_fields(dimensions: int | None) -> Iterator[dict[str, Any]]:
     for id in ("", 'it\'s "*" \\ /%?#é😀\n', "a\0b", "".join(uuid4().hex for _ in range(128))):
         yield {"id": id}
-    for text in ("", "a\0b"):
+    for text in ("", "a\0b", "Éé 漢字 😀", "many words " * 1000):
         yield {"document": text}
         yield {"uri": text}
-    for value in (1, "one", "", 2**63 - 1, math.inf, ["b", "a"], [], SparseVector([1], [0.5])):
+    for value in (1, "one", "", 2**63 - 1, 1e23, math.inf, ["b", "a"], [2, 1], [True], [], SparseVector([1], [0.5])):
         yield {"metadata": {"key": value}}
     for key in ("", "id", "seq_id", "position", "collection", "document", "key.part", "#key", "$key"):
         yield {"metadata": {key: 1}}

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+import numpy as np
 import pytest
 from stratalog import Changes, LogRecord, PermanentError, Row
 from stratalog.testing import check_store
@@ -188,6 +189,36 @@ class FailsOnSparseVector(Rows):
         super().put(row._replace(metadata=json.loads(json.dumps(row.metadata))))
 
 
+class DropsFalseValues(Rows):
+    def put(self, row: Row) -> None:
+        super().put(row._replace(metadata={key: value for key, value in row.metadata.items() if value is not False}))
+
+
+class StoresBoolsAsIntegers(Rows):
+    def put(self, row: Row) -> None:
+        super().put(row._replace(metadata={k: int(v) if isinstance(v, bool) else v for k, v in row.metadata.items()}))
+
+
+class RoundsFloats(Rows):
+    def put(self, row: Row) -> None:
+        super().put(row._replace(metadata={k: float(np.float32(v)) if v == 0.1 else v for k, v in row.metadata.items()}))
+
+
+class LowersKeys(Rows):
+    def put(self, row: Row) -> None:
+        super().put(row._replace(metadata={key.lower(): value for key, value in row.metadata.items()}))
+
+
+class TruncatesDocuments(Rows):
+    def put(self, row: Row) -> None:
+        super().put(row._replace(document=row.document and row.document[:255]))
+
+
+class ReplacesCharacters(Rows):
+    def put(self, row: Row) -> None:
+        super().put(row._replace(document=row.document and row.document.encode("ascii", "replace").decode()))
+
+
 class ListsOnePage(Memory):
     def positions(self) -> dict[str, str]:
         return dict(list(self.saved.items())[:256])
@@ -229,6 +260,12 @@ MISTAKES = {
     ReadsOnePage: "A large write is visible",
     NeedsArray: "read returns each row as it was written",
     FailsOnSparseVector: "An unusual record is stored exactly",
+    DropsFalseValues: "read returns each row as it was written",
+    StoresBoolsAsIntegers: "read returns each row as it was written",
+    RoundsFloats: "read returns each row as it was written",
+    LowersKeys: "read returns each row as it was written",
+    TruncatesDocuments: "An unusual record is stored exactly",
+    ReplacesCharacters: "An unusual record is stored exactly",
     ListsOnePage: "positions returns the newest position of every collection",
     RejectsRecordWithoutEmbedding: "check accepts an ordinary record",
     SuppressesExceptions: "An exception in the block",

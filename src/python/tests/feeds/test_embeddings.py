@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from stratalog import Ingest, PermanentError
+from stratalog import Ingest, PermanentError, Row
 from stratalog.errors import InvalidArgumentError
 from stratalog.stores import WithEmbeddings
 from stratalog.stores.sqlite import SQLite
 from stratalog.testing import check_store
 
 from ..conftest import TIMEOUT, wait_until
-from .test_check_store import Memory
+from .test_check_store import Memory, Rows
 
 
 @pytest.fixture(params=["argument", "wrapper"])
@@ -21,7 +21,7 @@ def with_embed(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[Any]
     """Return a function that creates a store with two dimensions from an ``embed``."""
     if request.param == "argument":
         return lambda embed: SQLite(tmp_path / "store.db", dimensions=2, embed=embed)
-    return lambda embed: WithEmbeddings(SQLite(tmp_path / "store.db", dimensions=2), embed)
+    return lambda embed: WithEmbeddings(SQLite(tmp_path / "store.db", dimensions=2), embed, dimensions=2)
 
 
 def lengths(texts: list[str]) -> list[list[float]]:
@@ -103,4 +103,26 @@ def test_asynchronous_model_is_refused(with_embed: Any) -> None:
 
 
 def test_wrapper_keeps_the_contract() -> None:
-    check_store(WithEmbeddings(Memory(), lambda texts: [[1.0, 0.0, 0.0]] * len(texts)), None)
+    check_store(WithEmbeddings(Memory(), lambda texts: [[1.0, 0.0, 0.0]] * len(texts), dimensions=3), None)
+
+
+def test_own_store_blames_no_record_for_a_model_of_another_dimension() -> None:
+    class Refusing(Rows):
+        def put(self, row: Row) -> None:
+            raise PermanentError("the database refuses this vector")
+
+    store = WithEmbeddings(Memory(Refusing), lambda texts: [[1.0, 0.0]] * len(texts), dimensions=3)
+    with Ingest.ephemeral() as ingest, ingest.feed(store, "c", dead_letters="letters") as feed:
+        ingest.collection("a").append([{"id": "x", "document": "text"}])
+        assert "3 dimensions" in wait_until(lambda: feed.status[0].last_error)
+        assert feed.dead_letters == 0
+
+
+def test_wrapper_does_not_hide_an_asynchronous_store() -> None:
+    class Async(Memory):
+        async def positions(self) -> None:
+            pass
+
+    for call in (lambda: WithEmbeddings(Async(), list, dimensions=3), lambda: check_store(Async(), 3)):
+        with pytest.raises(InvalidArgumentError, match="async def"):
+            call()

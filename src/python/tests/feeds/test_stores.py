@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import numpy as np
 import pytest
-from stratalog import Changes, Feed, Ingest, Row
+from stratalog import Changes, Feed, Ingest, PermanentError, Row
 from stratalog.errors import InvalidArgumentError
 from stratalog.stores.sqlite import SQLite
 from stratalog.testing import check_store
@@ -43,6 +43,12 @@ class TestEachStore:
         store = create()
         check_store(store, 384)
         assert store.positions() == {}
+
+    def test_vector_that_cannot_be_normalized_is_rejected(self, create: Create) -> None:
+        with Ingest.ephemeral() as ingest:
+            ingest.collection("a").append([{"id": "x", "embedding": [1e20] + [0.0] * 383}])
+            with pytest.raises(PermanentError, match="32-bit float"):
+                create().check(next(iter(ingest.collection("a").read())))
 
     @pytest.mark.parametrize(
         ("distance", "expected"),
@@ -194,6 +200,12 @@ def test_sqlite_is_filled_again_after_its_table_is_gone(pipeline: Pipeline, stat
         database.execute(statement)
     pipeline.drain()
     assert pipeline.model and pipeline.rows() == pipeline.model
+
+
+def test_sqlite_refuses_a_name_that_differs_only_in_case(tmp_path: Path) -> None:
+    SQLite(tmp_path / "store.db", table="docs", dimensions=2)
+    with pytest.raises(InvalidArgumentError, match="feed a new table"):
+        SQLite(tmp_path / "store.db", table="Docs", dimensions=2)
 
 
 def test_sqlite_refuses_a_table_of_the_application(tmp_path: Path) -> None:

@@ -13,7 +13,8 @@ import numpy.typing as npt
 from .._native import LogRecord
 from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
-from ._protocol import Store, StoredCollection
+from ._arguments import positive_integer, to_vector
+from ._protocol import Store, StoredCollection, check_methods
 
 Embed = Callable[[list[str]], npt.ArrayLike]
 """A function that returns one vector for each text, as an array of shape ``(len(texts), dimensions)`` or a list."""
@@ -27,18 +28,22 @@ class WithEmbeddings:
     * The producers' embeddings are ignored. The store's ``check`` receives records without them.
     * ``embed`` is called once for each batch, with the documents that are new or have changed. Several threads may call it.
     * A row whose document is missing or empty has no embedding.
-    * If ``embed`` raises an exception, or returns NaN or the wrong number of vectors, the batch is retried as in an outage.
-      It may raise ``PermanentError`` for a text that the model can never accept.
+    * If ``embed`` raises an exception, or returns NaN, or vectors of the wrong number or length, the batch is retried
+      as in an outage. It may raise ``PermanentError`` for a text that the model can never accept.
 
     An unchanged document keeps its stored embedding, so each model needs a table of its own.
 
+    Args:
+        dimensions: The length of the store's embeddings. The store would blame the records for vectors of another length.
+
     Raises:
-        InvalidArgumentError: ``embed`` is not a synchronous function.
+        InvalidArgumentError: ``embed`` or a method of ``store`` is not a synchronous function.
     """
 
-    def __init__(self, store: Store, embed: Embed) -> None:
+    def __init__(self, store: Store, embed: Embed, *, dimensions: int) -> None:
+        check_methods(store, Store)
         self._store = store
-        self._model = Model(embed)
+        self._model = Model(embed, positive_integer("dimensions", dimensions))
 
     def check(self, record: LogRecord, /) -> None:
         """See ``Store.check``."""
@@ -52,18 +57,20 @@ class WithEmbeddings:
     def open(self, collection: str, /) -> Iterator[StoredCollection]:
         """See ``Store.open``."""
         with self._store.open(collection) as stored:
+            check_methods(stored, StoredCollection)
             yield EmbeddingCollection(stored, self._model)
 
 
 class Model:
     """Calls the user's ``embed``, and checks its results."""
 
-    def __init__(self, embed: Embed) -> None:
+    def __init__(self, embed: Embed, dimensions: int) -> None:
         if not callable(embed) or iscoroutinefunction(embed):
             raise InvalidArgumentError(
                 f"embed: expected a synchronous function from texts to vectors, found {embed!r:.64}"
             )
         self._embed = embed
+        self._dimensions = dimensions
 
     def embed(self, texts: list[str]) -> npt.NDArray[np.float32]:
         # These errors are not permanent, or a broken model would turn every record into a dead letter.
@@ -76,6 +83,8 @@ class Model:
             raise InvalidArgumentError(
                 "embed has returned NaN or infinity; if the model can never embed a text, raise PermanentError instead"
             )
+        for vector in vectors:
+            to_vector(vector, self._dimensions)
         return vectors
 
 

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
+from inspect import isasyncgenfunction, iscoroutinefunction, unwrap
 from typing import Protocol
 
 from .._native import LogRecord
+from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
+
+SYNCHRONOUS_ADVICE = (
+    "a store runs in the feed's threads, and must finish its work before it returns. Use the database's synchronous "
+    "client, or wait for asyncio.run_coroutine_threadsafe in an ordinary method and open the feed with `async with`"
+)
 
 
 class Store(Protocol):
@@ -55,6 +62,10 @@ class StoredCollection(Protocol):
         """Return the rows that exist among ``ids``, in any order. The list is not empty, and has no duplicates.
 
         Raise an exception if any part of the read fails. A row that is left out is taken for one that does not exist.
+
+        An embedding may be any sequence of numbers. ``write`` receives either a record's NumPy array, or what this has
+        returned. A metadata value is a ``str``, ``int``, ``float`` or ``bool``, a list of one of those, or a
+        ``SparseVector``. The last may be returned as a ``dict``, so ``json.dumps(metadata, default=vars)`` can encode it.
         """
 
     def write(self, changes: Changes, position: str, /) -> None:
@@ -75,3 +86,16 @@ class StoredCollection(Protocol):
 
         The collection need not exist. This is the last call of its block, so it may drop the collection's own index.
         """
+
+
+def check_methods(value: object, protocol: type) -> None:
+    """Raise ``InvalidArgumentError`` if ``value`` lacks a method of ``protocol``, or has defined one with ``async def``."""
+    for name in (name for name in vars(protocol) if not name.startswith("_")):
+        method = getattr(value, name, None)
+        if not callable(method):
+            raise InvalidArgumentError(f"store: {value!r:.64} lacks the method {name}; see stratalog.{protocol.__name__}")
+        # An ordinary function may wrap a coroutine function in order to run it, but `asynccontextmanager` also wraps.
+        if iscoroutinefunction(method) or isasyncgenfunction(unwrap(method)):
+            raise InvalidArgumentError(
+                f"store: {type(value).__name__}.{name} is defined with `async def`, but {SYNCHRONOUS_ADVICE}"
+            )

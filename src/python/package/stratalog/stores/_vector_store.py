@@ -7,16 +7,15 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from numbers import Integral
 from typing import Any, Literal, NamedTuple, get_args
 from uuid import UUID, uuid5
 
-import numpy as np
 import numpy.typing as npt
 
 from .. import _native
 from ..base import StreamName
 from ..errors import InvalidArgumentError, PermanentError
+from ._arguments import positive_integer, to_vector
 from ._embeddings import Embed, EmbeddingCollection, Model
 from ._protocol import StoredCollection
 
@@ -62,7 +61,7 @@ class VectorStore(ABC):
         self._table = table
         self._dimensions = positive_integer("dimensions", dimensions)
         self._distance = distance
-        self._model = None if embed is None else Model(embed)
+        self._model = None if embed is None else Model(embed, self._dimensions)
 
     def search(self, collection: StreamName, query: str | npt.ArrayLike, limit: int = 10) -> list[Match]:
         """Return the rows of one collection that are nearest to ``query``, starting with the nearest.
@@ -130,25 +129,6 @@ class VectorStore(ABC):
             f"{self!r} needs a table of its own with {self._dimensions} dimensions and the distance {self._distance!r}, "
             f"but the existing one has {found}; pass the arguments that created it, or feed a new table with a new cursor"
         )
-
-
-def positive_integer(name: str, value: int) -> int:
-    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
-        raise InvalidArgumentError(f"{name}: expected a positive integer, found {value!r:.64}")
-    return int(value)
-
-
-def to_vector(embedding: npt.ArrayLike, dimensions: int) -> list[float]:
-    """Convert an embedding, or raise ``InvalidArgumentError`` if it does not fit the table."""
-    vector = np.asarray(embedding, np.float32)
-    if vector.shape != (dimensions,):
-        raise InvalidArgumentError(
-            f"the store needs vectors with {dimensions} dimensions, but got the shape {vector.shape}"
-        )
-    if not np.isfinite(vector).all():
-        raise InvalidArgumentError("a vector must not contain NaN or infinity")
-    values: list[float] = vector.tolist()
-    return values
 
 
 def to_json(value: object) -> str:

@@ -20,8 +20,9 @@ import numpy as np
 
 from ..errors import InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
+from ._arguments import to_vector
 from ._embeddings import Embed
-from ._vector_store import Distance, Match, VectorStore, needs_extra, to_json, to_vector
+from ._vector_store import Distance, Match, VectorStore, needs_extra, to_json
 
 with needs_extra("chroma-store"):
     from chromadb.api import ClientAPI

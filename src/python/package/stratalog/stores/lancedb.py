@@ -18,8 +18,9 @@ from typing import Any
 
 from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
+from ._arguments import to_vector
 from ._embeddings import Embed
-from ._vector_store import Distance, Match, VectorStore, needs_extra, row_key, to_json, to_vector
+from ._vector_store import Distance, Match, VectorStore, needs_extra, row_key, to_json
 
 with needs_extra("lancedb"):
     import lancedb

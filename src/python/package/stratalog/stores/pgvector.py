@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import socket
 import threading
@@ -16,13 +17,15 @@ from typing import Any
 from .._native import LogRecord
 from ..errors import InvalidArgumentError, PermanentError, TimedOutError
 from ..rows import Changes, Row
+from ._arguments import to_vector
 from ._embeddings import Embed
-from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, to_json, to_vector
+from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, to_json
 
 with needs_extra("pgvector"):
     import psycopg
     from psycopg.conninfo import conninfo_to_dict, make_conninfo
     from psycopg.rows import tuple_row
+    from psycopg.types.json import set_json_loads
     from psycopg_pool import ConnectionPool
 
 __all__ = ["PgVector"]
@@ -52,6 +55,9 @@ _BEGIN = """select to_regclass(%(table)s) is not null, set_config('statement_tim
     set_config('idle_in_transaction_session_timeout', %(timeout)s, true)"""
 _COLUMNS = """select attname::text, format_type(atttypid, atttypmod) from pg_attribute
     where attrelid = to_regclass(%s) and attnum > 0 and not attisdropped"""
+_UNIQUE_KEYS = """select string_agg(attname, ',' order by attname) from pg_index
+    join pg_attribute on attrelid = indrelid and attnum = any(indkey)
+    where indrelid = to_regclass(%s) and indisunique group by indexrelid"""
 _INDEXED_DISTANCES = """select opcname::text from pg_index join pg_opclass on pg_opclass.oid = indclass[0]
     where indrelid = to_regclass(%s) and opcname = any(%s)"""
 
@@ -68,8 +74,9 @@ class PgVector(VectorStore):
         order by embedding <=> %(vector)s::vector limit 10;
         commit;
 
-    Here ``collection`` is ``ingest.collection(name).id``. All collections share the index, so without the iterative scan a
-    small one can get too few results.
+    Here ``collection`` is ``ingest.collection(name).id``. All collections share the index, whose scan gives up if too
+    many rows of the others are nearer. If that query returns too few rows, ``search`` therefore repeats it without the
+    index, as with ``order by (embedding <=> %(vector)s::vector) + 0``.
 
     Up to four collections are written at once. Opening the log with ``max_callback_threads=4`` can raise the rate, because
     the other collections' batches then keep growing while they wait.
@@ -149,17 +156,24 @@ class PgVector(VectorStore):
             self._writers.release()
 
     def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
-        select = f"""select id, embedding {_OPERATORS[self._distance]} %s::vector as distance, document, uri, metadata
-            from {self._name} where collection = %s and embedding is not null order by distance limit %s"""
+        def select(distance: str) -> list[Match]:
+            query = f"""select id, {distance} as distance, document, uri, metadata from {self._name}
+                where collection = %s and embedding is not null order by distance limit %s"""
+            return [Match(*values) for values in cursor.execute(query, [vector, collection, limit])]
+
+        distance = f"(embedding {_OPERATORS[self._distance]} %s::vector)"
         with self._transaction() as cursor:
             cursor.execute("set local hnsw.iterative_scan = strict_order")
-            return [Match(*values) for values in cursor.execute(select, [vector, collection, limit])]
+            matches = select(distance)
+            # The addition keeps the server from using the vector index.
+            return matches if len(matches) == limit else select(f"{distance} + 0")
 
     @contextmanager
     def _transaction(self) -> Iterator[psycopg.Cursor[Any]]:
         with self._pool.connection() as connection, _deadline(connection.fileno(), self._timeout):
             try:
                 with connection.transaction(), connection.cursor(binary=True, row_factory=tuple_row) as cursor:
+                    set_json_loads(_parse_json, cursor)
                     settings = {"table": self._name, "timeout": f"{math.ceil(self._timeout * 1000)}ms"}
                     [(has_table, *_)] = cursor.execute(_BEGIN, settings)
                     if not has_table:
@@ -202,8 +216,14 @@ class PgVector(VectorStore):
             columns = dict(cursor.execute(_COLUMNS, [self._name]))
             cursor.execute(_INDEXED_DISTANCES, [self._name, list(_OPERATOR_CLASSES.values())])
             indexed = [name for (name,) in cursor]
+            unique_keys = {key for (key,) in cursor.execute(_UNIQUE_KEYS, [self._name])}
+            [(is_utf8,)] = cursor.execute("select getdatabaseencoding() = 'UTF8'")
+        if not is_utf8:
+            raise InvalidArgumentError("database: the encoding must be UTF8, because a document can have any character")
         if not self._columns().items() <= columns.items():
             raise self._other_shape("the columns " + ", ".join(f"{name} {type}" for name, type in columns.items()))
+        if not {"collection", "collection,id"} <= unique_keys:
+            raise self._other_shape("no unique indexes on its keys")
         if indexed and _OPERATOR_CLASSES[self._distance] not in indexed:
             raise self._other_shape(f"an index with {indexed[0]}")
 
@@ -245,6 +265,11 @@ class _Collection:
     def _to_values(self, row: Row) -> tuple[object, ...]:
         vector = None if row.embedding is None else to_vector(row.embedding, self._dimensions)
         return self._collection, row.id, row.seq_id, vector, row.document, row.uri, to_json(row.metadata)
+
+
+def _parse_json(text: str | bytes) -> Any:
+    """Parse metadata. PostgreSQL writes a large float without an exponent, and no integer in a record has over 64 bits."""
+    return json.loads(text, parse_int=lambda digits: int(digits) if abs(int(digits)) <= 2**63 else float(digits))
 
 
 def _open_pool(database: str) -> ConnectionPool[Any]:

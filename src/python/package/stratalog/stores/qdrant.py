@@ -15,8 +15,9 @@ from uuid import uuid4
 from .._native import LogRecord
 from ..errors import ConflictError, InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
+from ._arguments import to_vector
 from ._embeddings import Embed
-from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, row_key, to_json, to_vector
+from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, row_key, to_json
 
 with needs_extra("qdrant"):
     from qdrant_client import QdrantClient, models
@@ -29,6 +30,8 @@ _VECTOR = "embedding"
 _LOCAL_MODE_LOCK = threading.RLock()
 """The local mode is not thread-safe, and several stores may share a client."""
 _PAGE_SIZE = 1000
+_MISSING_POINT = "5d0cfa0e-93b1-4c57-a6f2-7be1c04d8e39"
+"""A random ID, which no point has."""
 _DISTANCES = {"cosine": models.Distance.COSINE, "l2": models.Distance.EUCLID, "inner_product": models.Distance.DOT}
 _INDEXES: dict[str, Any] = {
     "collection": models.KeywordIndexParams(type=models.KeywordIndexType.KEYWORD, is_tenant=True),
@@ -76,6 +79,7 @@ class Qdrant(VectorStore):
         self._is_local = client.init_options["path"] is not None or client.init_options["location"] == ":memory:"
         self._lock: AbstractContextManager[object] = _LOCAL_MODE_LOCK if self._is_local else nullcontext()
         with self._lock:
+            self._check_points()
             self._prepare()
 
     def positions(self) -> dict[str, str]:
@@ -97,7 +101,7 @@ class Qdrant(VectorStore):
         with self._lock:
             self._prepare()
             # A write that has timed out may still be in the server's queue. This one does nothing, but waits behind it.
-            self._client.delete(self._table, [0], wait=True)
+            self._client.delete(self._table, [_MISSING_POINT], wait=True)
             yield _Collection(self._client, self._table, self._dimensions, collection)
 
     def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
@@ -112,6 +116,14 @@ class Qdrant(VectorStore):
 
     def _check_fields(self, record: LogRecord) -> None:
         check_standard_json(record.metadata)
+
+    def _check_points(self) -> None:
+        """Refuse a collection that the application has filled."""
+        lacks_fields = [models.IsEmptyCondition(is_empty=models.PayloadField(key=key)) for key in _INDEXES]
+        if self._client.collection_exists(self._table):
+            points, _ = self._client.scroll(self._table, models.Filter(must=[*lacks_fields]), 1)
+            if points:
+                raise self._other_shape(f"the point {points[0].id}, which no feed has written")
 
     def _prepare(self) -> None:
         """Create the collection and its indexes if they are missing, as after a loss, and check its shape."""

@@ -15,8 +15,9 @@ import numpy.typing as npt
 
 from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
+from ._arguments import to_vector
 from ._embeddings import Embed
-from ._vector_store import Distance, Match, VectorStore, to_json, to_vector
+from ._vector_store import Distance, Match, VectorStore, to_json
 
 __all__ = ["SQLite"]
 
@@ -96,9 +97,10 @@ class SQLite(VectorStore):
         definition = _DEFINITION.format(dimensions=self._dimensions)
         with closing(sqlite3.connect(self._path, timeout=_TIMEOUT_SECONDS, isolation_level=None)) as connection:
             connection.execute(f'create table if not exists "{self._table}" {definition}')
-            select = "select sql from sqlite_master where name = ? collate nocase"
-            [statement] = connection.execute(select, [self._table]).fetchone()
-            if not statement.endswith(definition):
+            # SQLite ignores the case of a name, so two stores could otherwise share a table.
+            select = "select name, sql from sqlite_master where name = ? collate nocase"
+            name, statement = connection.execute(select, [self._table]).fetchone()
+            if name != self._table or not statement.endswith(definition):
                 raise self._other_shape(f"the definition {' '.join(statement.split())!r}")
             yield connection
 

@@ -1,0 +1,32 @@
+"""Checks the arguments of stores, and the vectors that they receive."""
+
+from __future__ import annotations
+
+from numbers import Integral
+
+import numpy as np
+import numpy.typing as npt
+
+from ..errors import InvalidArgumentError
+
+
+def positive_integer(name: str, value: int) -> int:
+    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
+        raise InvalidArgumentError(f"{name}: expected a positive integer, found {value!r:.64}")
+    return int(value)
+
+
+def to_vector(embedding: npt.ArrayLike, dimensions: int) -> list[float]:
+    """Convert an embedding, or raise ``InvalidArgumentError`` if it does not fit the table."""
+    vector = np.asarray(embedding, np.float32)
+    if vector.shape != (dimensions,):
+        raise InvalidArgumentError(
+            f"the store needs vectors with {dimensions} dimensions, but got the shape {vector.shape}"
+        )
+    if not np.isfinite(vector).all():
+        raise InvalidArgumentError("a vector must not contain NaN or infinity")
+    # A database that normalizes such a vector would store NaN or zeros.
+    if np.square(vector, dtype=float).sum() > float(np.finfo(np.float32).max):
+        raise InvalidArgumentError("the square of a vector's length must fit in a 32-bit float")
+    values: list[float] = vector.tolist()
+    return values
