@@ -48,6 +48,11 @@ impl Mode {
                 .checkpoint_bytes(8 << 20),
         }
     }
+
+    /// Returns whether an append may fail with `error` on a healthy disk.
+    fn expects(self, error: &Error) -> bool {
+        self == Mode::Limited && matches!(error, Error::DiskLimit { .. })
+    }
 }
 
 /// The configuration of a workload, passed to the child process as JSON.
@@ -225,10 +230,7 @@ impl Workload {
             }),
             Err(error) => {
                 self.failed_batches.lock().insert(batch);
-                match (self.options.mode, &error) {
-                    (Mode::Limited, Error::DiskLimit { .. }) => Ok(()),
-                    _ => self.record_error(&error),
-                }
+                if self.options.mode.expects(&error) { Ok(()) } else { self.record_error(&error) }
             }
         }
     }
@@ -271,6 +273,7 @@ impl Workload {
             self.history.write(&Message::Append { batch, count: 1, stream: 1 })?;
             match self.log.stream(StreamId::from_u128(1)).append(payload::batch(batch, 1)) {
                 Ok(appended) => self.record_append(batch, Ok(appended), poisoned)?,
+                Err(error) if self.options.mode.expects(&error) => {}
                 Err(error) => self.history.write(&Message::from(&error))?,
             }
         }
