@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 
 use super::store::{RawCollection, RawStore, StoreResult};
-use crate::StreamId;
 use crate::sync::{Condvar, Mutex, thread_local};
+use crate::{StreamId, StreamName};
 
 thread_local! {
     static CALLS: Cell<u32> = const { Cell::new(0) };
@@ -37,13 +37,13 @@ impl StoreAccess {
     /// Runs `work` on a collection, and returns its result once the store has committed it.
     pub(super) fn open<T: Send>(
         &self,
-        id: StreamId,
+        collection: &StreamName,
         mut work: impl FnMut(&mut dyn RawCollection) -> StoreResult<T> + Send,
     ) -> StoreResult<T> {
-        let _lock = CollectionLock::acquire(self, id);
+        let _lock = CollectionLock::acquire(self, collection.id());
         let _call = Call::begin();
         let mut result = None;
-        self.store.open(id, &mut |stored| work(stored).map(|value| result = Some(value)))?;
+        self.store.open(collection, &mut |stored| work(stored).map(|value| result = Some(value)))?;
         result.ok_or_else(|| "the store's open has not run its work, or has ignored that work's error".into())
     }
 }
