@@ -354,17 +354,33 @@ fn lone_consumer_continues_after_an_outage_without_repeats() {
     assert_eq!(*store.faults.lock(), [""; 0]);
 }
 
+fn serve_with_syncs_of(runtime: &Runtime, duration: Duration) -> TestServer {
+    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), SlowSyncs(duration));
+    let log = IngestOptions::new().open_storage(Arc::new(storage)).unwrap();
+    runtime.block_on(TestServer::with_ingest(log, |config| TestLog::directory_only().configure(config)))
+}
+
 #[test]
 fn lone_consumer_continues_while_syncs_take_most_of_the_timeout() {
     let runtime = Runtime::new().unwrap();
-    let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), SlowSyncs(SHORT * 6 / 10));
-    let log = IngestOptions::new().open_storage(Arc::new(storage)).unwrap();
-    let service =
-        runtime.block_on(TestServer::with_ingest(log, |config| TestLog::directory_only().configure(config)));
+    let service = serve_with_syncs_of(&runtime, SHORT * 6 / 10);
     let ingest = connect(service.address);
     let last = append(&ingest, "a");
     let all = Arc::new(Store::default()).subscribe(&ingest, with_timeout(SHORT));
     all.wait_for("a", last, TIMEOUT).unwrap();
+}
+
+/// Each renewal also waits for the producer's sync.
+#[test]
+fn lone_consumer_continues_while_renewals_outlast_the_timeout() {
+    let runtime = Runtime::new().unwrap();
+    let service = serve_with_syncs_of(&runtime, SHORT);
+    let (producer, ingest) = (connect(service.address), connect(service.address));
+    let last = append(&producer, "a");
+    while_appending(&producer, || {
+        let all = Arc::new(Store::default()).subscribe(&ingest, with_timeout(SHORT));
+        all.wait_for("a", last, TIMEOUT).unwrap();
+    });
 }
 
 #[test]

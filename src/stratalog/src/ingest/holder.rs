@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backend::{Backend, CursorState, PageLimits, PageRequest, answer_all};
+use super::backend::{Backend, CursorState, CursorUpdate, PageLimits, PageRequest, answer_all, cursor_state};
 use crate::hub::{DEFAULT_LEASE_TIMEOUT, Incident, Interrupt, LEASE_TIMEOUTS};
 use crate::pool::{Pool, Task};
 use crate::sync::{Instant, Mutex};
@@ -29,6 +29,23 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const READ_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a process that begins to stand by waits to learn who the holder is.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Removes what the processes of a retired cursor have left of its lease.
+pub(super) fn remove_lease(backend: &dyn Backend, name: &str) -> Result<()> {
+    LeaseHolder::remove(backend, name)?;
+    let stream = StreamId::lease_of(name);
+    if backend.attributes(stream)?.contains_key(TIMEOUT_KEY) {
+        backend.set_attribute(stream, TIMEOUT_KEY, None)?;
+    }
+    let CursorState { cursor: Some(_), generation } = cursor_state(backend, stream, LEASE_CURSOR)? else {
+        return Ok(());
+    };
+    match backend.update_cursor(stream, LEASE_CURSOR, CursorUpdate::Drop, generation) {
+        // The holder is still running, and releases the lease itself.
+        Err(Error::CursorReset { .. }) => Ok(()),
+        result => result.map(drop),
+    }
+}
 
 /// What the holder of a lease says of itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,7 +98,7 @@ impl LeaseHolder {
     }
 
     /// Removes the description of whoever holds the lease of `cursor`.
-    pub(super) fn remove(backend: &dyn Backend, cursor: &str) -> Result<()> {
+    fn remove(backend: &dyn Backend, cursor: &str) -> Result<()> {
         backend.set_attribute(Self::stream(cursor), DESCRIPTION_KEY, None)
     }
 }

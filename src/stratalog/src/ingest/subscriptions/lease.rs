@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use crate::hub::{DEFAULT_LEASE_TIMEOUT, Interrupt, LEASE_TIMEOUTS, LeaseState};
 use crate::ingest::backend::{Backend, CursorState, CursorUpdate, cursor_state};
-use crate::ingest::holder::{Announcer, LEASE_CURSOR, LeaseHolder, TIMEOUT_KEY, read_timeout};
+use crate::ingest::holder::{Announcer, LEASE_CURSOR, TIMEOUT_KEY, read_timeout};
+use crate::ingest::renewal::RenewalTimer;
 use crate::log::cancellation::Cancellation;
 use crate::log::deferred::in_waker;
 use crate::pool::{Pool, Task};
@@ -26,12 +27,13 @@ const RENEWALS_PER_TIMEOUT: u32 = 5;
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One process's view of a lease.
-pub(in crate::ingest) struct Lease {
+pub(super) struct Lease {
     backend: Arc<dyn Backend>,
     stream: StreamId,
     timeout: Duration,
     state: Mutex<State>,
     task: Task,
+    timer: Arc<RenewalTimer>,
     pub(super) announcer: Arc<Announcer>,
 }
 
@@ -53,7 +55,7 @@ pub(in crate::ingest) struct Term {
 struct Grant {
     term: Term,
     generation: u64,
-    /// When the last successful renewal was sent.
+    /// A moment before any standby can have seen the last successful renewal.
     renewed_at: Instant,
     /// The time for which standbys are known to wait.
     timeout: Duration,
@@ -77,24 +79,8 @@ impl Lease {
         let state = Mutex::new(State::Standby(None));
         let announcer = Announcer::new(Arc::clone(&backend), name);
         let stream = StreamId::lease_of(name);
-        Arc::new(Lease { backend, stream, timeout, state, task: Task::default(), announcer })
-    }
-
-    /// Removes what the processes of a retired cursor have left of its lease.
-    pub(in crate::ingest) fn remove(backend: &dyn Backend, name: &str) -> Result<()> {
-        LeaseHolder::remove(backend, name)?;
-        let stream = StreamId::lease_of(name);
-        if backend.attributes(stream)?.contains_key(TIMEOUT_KEY) {
-            backend.set_attribute(stream, TIMEOUT_KEY, None)?;
-        }
-        let CursorState { cursor: Some(_), generation } = cursor_state(backend, stream, LEASE_CURSOR)? else {
-            return Ok(());
-        };
-        match backend.update_cursor(stream, LEASE_CURSOR, CursorUpdate::Drop, generation) {
-            // The holder is still running, and releases the lease itself.
-            Err(Error::CursorReset { .. }) => Ok(()),
-            result => result.map(drop),
-        }
+        let timer = RenewalTimer::new(timeout);
+        Arc::new(Lease { backend, stream, timeout, state, task: Task::default(), timer, announcer })
     }
 
     /// Returns the current term if this process holds the lease, even if that has expired.
@@ -104,8 +90,8 @@ impl Lease {
 
     /// Returns whether work that belongs to `term` may start now.
     ///
-    /// The last tenth of the timeout is left to a callback that has just started. A renewal counts from when it was sent,
-    /// so a wider margin would leave a slow log no time to deliver.
+    /// The last tenth of the timeout is left to a callback that has just started. A wider margin would leave a slow link
+    /// less time to deliver.
     pub(super) fn state_of(&self, term: Term) -> LeaseState {
         match self.grant().filter(|grant| grant.term == term) {
             Some(grant) if grant.renewed_at.elapsed() < grant.timeout * 9 / 10 => LeaseState::Valid,
@@ -131,6 +117,7 @@ impl Lease {
         on_change: impl Fn(bool) + Send + Sync + 'static,
         on_error: impl Fn(Error) + Send + Sync + 'static,
     ) {
+        self.timer.start(pool, Arc::clone(&self.backend), self.stream);
         let delay = self.contend().unwrap_or_else(|error| {
             on_error(error);
             POLL_INTERVAL
@@ -191,8 +178,9 @@ impl Lease {
 
     /// Stores a renewed `grant`, unless the cursor no longer has its generation. Returns whether it has done so.
     fn renew(&self, grant: Grant) -> Result<bool> {
-        let renewed_at = Instant::now();
-        match self.update(CursorUpdate::Rollback(SeqId(0)), grant.generation) {
+        let renew = || self.update(CursorUpdate::Rollback(SeqId(0)), grant.generation);
+        let (result, renewed_at) = self.timer.time(grant.generation, renew);
+        match result {
             Ok(Some(generation)) => {
                 *self.state.lock() =
                     State::Held(Grant { generation, renewed_at, is_in_doubt: false, ..grant });
@@ -263,6 +251,7 @@ impl Lease {
     /// Stops contending, and frees the lease if this process holds it.
     fn release(self: &Arc<Self>) {
         self.task.join();
+        self.timer.stop();
         self.announcer.stop();
         let state = std::mem::replace(&mut *self.state.lock(), State::Standby(None));
         if let State::Held(grant) = state {
