@@ -55,6 +55,11 @@ impl Extent {
         self.purged.offset > self.last_deleted
     }
 
+    /// Returns whether the feed has yet to follow the collection's last deletion, or has consumed nothing since.
+    pub(super) fn has_waiting_deletion(&self) -> bool {
+        self.cursor.is_some_and(|cursor| (LogOffset(1)..=self.last_deleted).contains(&cursor.offset))
+    }
+
     /// Fails unless the log can deliver the whole collection again.
     pub(super) fn check_rebuildable(&self) -> Result<()> {
         if self.is_purged() {

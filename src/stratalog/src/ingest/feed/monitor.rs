@@ -68,6 +68,11 @@ impl Monitor {
         self.subscriptions.tenure().map(|tenure| Period { tenure, invalidations })
     }
 
+    /// Returns the error of the last comparison, if that has failed.
+    pub(super) fn comparison_error(&self) -> Option<String> {
+        self.state.lock().schedule.failures().map(|(_, error)| error.to_owned())
+    }
+
     /// Fails with the reason why the feed has ended, or is about to.
     pub(super) fn check_running(&self) -> Result<()> {
         let delivery = self.check_delivery();
@@ -174,7 +179,7 @@ impl Monitor {
             }
             writer.reports.comparison_failed(&error.to_string());
         }
-        let result = result.map_err(|error| error.to_string());
+        let result = result.map_err(|error| format!("cannot compare the store with the log: {error}"));
         self.state.lock().schedule.record(period, result, Instant::now());
         self.changed.notify_all();
         Ok(())

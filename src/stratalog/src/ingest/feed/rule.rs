@@ -109,6 +109,10 @@ impl Obstacle {
     /// Says what has happened to a collection, and what to do about it.
     pub(super) fn explain(&self, collection: &Extent) -> String {
         match self {
+            Obstacle::Diverged if collection.has_waiting_deletion() => format!(
+                "collection {collection} has diverged, so its deletion has to wait: the store has records that the log lacks. \
+                 Bring the right log or store back, or call the feed's rebuild to erase the store's rows"
+            ),
             Obstacle::Diverged => format!(
                 "collection {collection} has diverged: the store has records that the log lacks, so the log was restored or \
                  replaced, or the store belongs to another log. Bring the right log or store back, or call the feed's keep to \

@@ -87,6 +87,58 @@ fn only_a_lost_tail_is_kept_without_asking() {
 }
 
 #[test]
+fn keep_does_not_cancel_a_deletion() {
+    for successor in ["", "x"] {
+        let (ingest, store) = store_ahead_of_log();
+        let feed = settled(&ingest, &store, "c");
+        ingest.delete_log("old").unwrap();
+        successor.chars().for_each(|id| _ = append(&ingest, "old", &id.to_string()));
+
+        let error = feed.keep(["old", "new"]).unwrap_err();
+        assert!(
+            matches!(error.downcast_ref(), Some(Error::Invalid(message)) if message.contains("rebuild")),
+            "{error}"
+        );
+        assert_eq!(ids(feed.diverged().unwrap()), [StreamId::named("old")]);
+        assert_eq!(feed.rebuild(feed.diverged().unwrap()).unwrap(), 1);
+        feed.wait_for("old", append(&ingest, "old", "y"), TIMEOUT).unwrap();
+        assert_eq!([store.ids("old"), store.ids("new")], [format!("{successor}y"), "e".to_owned()]);
+    }
+}
+
+#[test]
+fn rows_that_are_newer_than_a_waiting_deletion_are_kept_once_it_is_skipped() {
+    for exists in [false, true] {
+        let (ingest, store) = store_ahead_of_log();
+        ingest.delete_log("old").unwrap();
+        let cursor = ingest.collection("old").cursor("c");
+        if exists {
+            cursor.advance(append(&ingest, "old", "x")).unwrap();
+        } else {
+            cursor.remove().unwrap();
+        }
+        let feed = settled(&ingest, &store, "c");
+        assert_eq!(feed.keep(["old"]).unwrap(), 1);
+        feed.wait_for("old", append(&ingest, "old", "y"), TIMEOUT).unwrap();
+        assert_eq!(store.ids("old"), if exists { "abcdxy" } else { "abcdy" });
+    }
+}
+
+#[test]
+fn comparison_that_fails_is_listed() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    let feed = settled(&ingest, &store, "c");
+    store.set_hook(|_, _, _| Err("the statement has timed out".into()));
+    feed.compare_now().unwrap();
+    let [entry] = &feed.status().unwrap()[..] else { panic!("expected one entry") };
+    assert_eq!((entry.collection.id(), entry.state), (StreamId::ALL, SubscriptionState::Retrying));
+    assert!(entry.last_error.as_ref().unwrap().contains("the statement has timed out"));
+
+    store.set_hook(|_, _, _| Ok(()));
+    wait_until("nothing is listed", || feed.status().unwrap().is_empty());
+}
+
+#[test]
 fn rebuild_erases_nothing_if_one_collection_is_purged() {
     let (ingest, store) = store_ahead_of_log();
     ingest.purge_log("old").unwrap();

@@ -119,6 +119,8 @@ struct World<'a> {
     log_backup: Option<(MemoryStorage, Models)>,
     displaced_log: Option<(MemoryStorage, Models)>,
     has_log_fault: bool,
+    /// The collections that have been deleted since the log was last restored or replaced.
+    deleted_since_restore: BTreeSet<StreamId>,
     next_document: u32,
 }
 
@@ -139,6 +141,7 @@ impl<'a> World<'a> {
             log_backup: None,
             displaced_log: None,
             has_log_fault: false,
+            deleted_since_restore: BTreeSet::new(),
             next_document: 0,
         }
     }
@@ -164,6 +167,10 @@ impl<'a> World<'a> {
                 self.append(index, OperationRecord::upsert("w").document(BAD_DOCUMENT));
             }
             Event::Delete(index) => {
+                let is_known_to_feed = self.collection(index).cursor("feed").get().unwrap().is_some();
+                if is_known_to_feed {
+                    self.deleted_since_restore.insert(self.collection(index).id());
+                }
                 self.watch.lock().models[index].delete();
                 self.collection(index).delete().unwrap();
             }
@@ -239,6 +246,7 @@ impl<'a> World<'a> {
         let models = std::mem::replace(&mut self.watch.lock().models, models);
         self.displaced_log = Some((std::mem::replace(&mut self.storage, storage), models));
         self.has_log_fault = true;
+        self.deleted_since_restore.clear();
         if was_running {
             self.start_feed();
         }
@@ -254,17 +262,21 @@ impl<'a> World<'a> {
             feed.diverged().map_err(|error| format!("cannot list the diverged collections: {error}"))?;
         let interruption = self.watch.lock().interruption;
         for collection in diverged {
-            let is_purged = self.ingest.collection(&collection).stats().unwrap().purged_records() > 0;
+            let status = self.ingest.collection(&collection).stats().unwrap();
+            let is_purged = status.purged_records() > 0;
+            let is_deleted =
+                self.deleted_since_restore.contains(&collection.id()) && !self.watch.lock().was_restored;
             self.watch.lock().is_rebuilding = choice == Event::Rebuild && !is_purged;
             let result =
                 if choice == Event::Keep { feed.keep([&collection]) } else { feed.rebuild([&collection]) };
             self.watch.lock().is_rebuilding = false;
-            let must_refuse = choice == Event::Rebuild && is_purged;
+            let must_refuse = if choice == Event::Keep { is_deleted } else { is_purged };
+            let may_refuse = must_refuse || choice == Event::Keep && status.last_deleted > LogOffset(0);
             let is_interrupted = interruption.is_some() && self.watch.lock().interruption.is_none();
             match result {
                 _ if is_interrupted => break,
                 Ok(1) if !must_refuse => {}
-                Err(error) if must_refuse && matches!(error.downcast_ref(), Some(Error::Invalid(_))) => {}
+                Err(error) if may_refuse && matches!(error.downcast_ref(), Some(Error::Invalid(_))) => {}
                 result => return Err(format!("{choice:?} of {collection} has returned {result:?}")),
             }
         }
