@@ -170,7 +170,10 @@ class _Collection:
             return
         fields = ["embeddings", "documents", "uris", "metadatas"]
         for page in _pages(ids):
-            result = self._chroma.get(page, include=fields)
+            # If a collection's first upsert was cut short, Chroma 1.5.9 fails each request for embeddings until the next write.
+            if not (found := self._chroma.get(page, include=[])["ids"]):
+                continue
+            result = self._chroma.get(found, include=fields)
             for values in zip(*(result[field] for field in ["ids", *fields]), strict=True):
                 yield _to_row(*values)
 
