@@ -16,6 +16,8 @@ pub(super) struct Model {
     pub(super) deleted: BTreeSet<String>,
     /// The last log offset that is accounted for. Any later record is one that the feed has appended.
     pub(super) last_offset: u64,
+    /// The last log offset that a deletion has removed.
+    pub(super) last_deleted: u64,
     pub(super) has_bad_record: bool,
     /// Whether the collection is a fork whose source had purged records, so that no store can get them.
     pub(super) was_born_purged: bool,
@@ -31,7 +33,7 @@ impl Model {
     pub(super) fn delete(&mut self) {
         let Model { mut deleted, documents, last_offset, .. } = std::mem::take(self);
         deleted.extend(documents);
-        *self = Model { deleted, last_offset, ..Model::default() };
+        *self = Model { deleted, last_offset, last_deleted: last_offset, ..Model::default() };
     }
 
     pub(super) fn fork(&self, is_purged: bool) -> Model {

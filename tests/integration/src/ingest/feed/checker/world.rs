@@ -203,7 +203,8 @@ impl<'a> World<'a> {
             Event::Keep | Event::Rebuild => self.resolve(event)?,
         }
         self.settle()?;
-        self.note_keeps(self.history.keeps_lost_records)
+        // A collection without records has lost more than its newest ones.
+        self.note_keeps(|model| self.history.keeps_lost_records && model.last_offset > model.last_deleted)
     }
 
     fn append(&self, index: usize, record: OperationRecord) {
@@ -281,18 +282,18 @@ impl<'a> World<'a> {
             }
         }
         if choice == Event::Keep {
-            self.note_keeps(true)?;
+            self.note_keeps(|_| true)?;
         }
         Ok(())
     }
 
-    /// Accounts for the records that `keep` has appended. `is_allowed` says whether the feed may have kept anything.
-    fn note_keeps(&self, is_allowed: bool) -> Result<(), String> {
+    /// Accounts for the records that `keep` has appended. `is_allowed` says whether the feed may have kept a collection.
+    fn note_keeps(&self, is_allowed: impl Fn(&Model) -> bool) -> Result<(), String> {
         for (index, name) in COLLECTIONS.into_iter().enumerate() {
             let last_offset = self.collection(index).next_log_offset().unwrap().previous().0;
             let model = &mut self.watch.lock().models[index];
             if last_offset > model.last_offset {
-                if !is_allowed {
+                if !is_allowed(model) {
                     return Err(format!("{name} was kept without consent"));
                 }
                 model.last_offset = last_offset;
