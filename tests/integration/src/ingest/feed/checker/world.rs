@@ -25,6 +25,9 @@ pub(super) enum Outcome {
     RestoredDuringCall,
     /// A property was violated after the log had lost records, and a store without transactions had half a write.
     LostHalfWritten,
+    /// The log had lost a fork, and the feed erased its inherited rows for a deletion of a later collection with that name. The
+    /// log is then in the same state as if the fork itself had been deleted.
+    ErasedLostFork,
     Violated(String),
 }
 
@@ -34,9 +37,10 @@ pub(super) fn run(history: &History) -> Outcome {
         history.events.iter().try_for_each(|event| world.apply(*event)).and_then(|()| world.check_end());
     let watch = world.watch.lock();
     match result.err().or_else(|| watch.violation.clone()) {
+        None if watch.has_erased_lost_fork => Outcome::ErasedLostFork,
         None => Outcome::Passed,
         Some(_) if !history.has_transactions && watch.was_restored_during_call => Outcome::RestoredDuringCall,
-        Some(_) if !history.has_transactions && watch.was_half_written && world.has_log_fault => {
+        Some(_) if !history.has_transactions && watch.was_half_written && watch.has_log_fault => {
             Outcome::LostHalfWritten
         }
         Some(violation) => Outcome::Violated(violation),
@@ -56,6 +60,8 @@ struct Watch {
     was_restored: bool,
     was_restored_during_call: bool,
     was_half_written: bool,
+    has_erased_lost_fork: bool,
+    has_log_fault: bool,
     violation: Option<String>,
 }
 
@@ -100,11 +106,15 @@ impl Watch {
 
     /// No row may be erased without a deletion that has followed it.
     fn check_erasure(&mut self, table: &Table, id: StreamId) {
-        let index = COLLECTIONS.iter().position(|name| StreamId::named(name) == id).unwrap();
-        if let Some(document) =
-            documents(table).values().find(|document| !self.models[index].deleted.contains(*document))
-        {
-            self.violation.get_or_insert(format!("record {document} was erased from {}", COLLECTIONS[index]));
+        let index = index_of(id);
+        let (name, model) = (COLLECTIONS[index], &self.models[index]);
+        for document in documents(table).values().filter(|document| !model.deleted.contains(*document)) {
+            let is_inherited = !document.starts_with(name);
+            if is_inherited && self.has_log_fault && model.last_deleted > 0 {
+                self.has_erased_lost_fork = true;
+            } else {
+                self.violation.get_or_insert(format!("record {document} was erased from {name}"));
+            }
         }
     }
 }
@@ -118,7 +128,6 @@ struct World<'a> {
     watch: Arc<Mutex<Watch>>,
     log_backup: Option<(MemoryStorage, Models)>,
     displaced_log: Option<(MemoryStorage, Models)>,
-    has_log_fault: bool,
     /// The collections that have been deleted since the log was last restored or replaced.
     deleted_since_restore: BTreeSet<StreamId>,
     next_document: u32,
@@ -140,7 +149,6 @@ impl<'a> World<'a> {
             watch,
             log_backup: None,
             displaced_log: None,
-            has_log_fault: false,
             deleted_since_restore: BTreeSet::new(),
             next_document: 0,
         }
@@ -154,7 +162,7 @@ impl<'a> World<'a> {
         match event {
             Event::Upsert(index, id) => {
                 self.next_document += 1;
-                let document = self.next_document.to_string();
+                let document = format!("{}{}", COLLECTIONS[index], self.next_document);
                 self.watch.lock().models[index].upsert(id, document.clone());
                 self.append(index, OperationRecord::upsert(id).document(document));
             }
@@ -244,9 +252,9 @@ impl<'a> World<'a> {
         let was_running = self.feed.take().is_some();
         self.ingest.close().unwrap();
         self.ingest = open(&storage);
+        self.watch.lock().has_log_fault = true;
         let models = std::mem::replace(&mut self.watch.lock().models, models);
         self.displaced_log = Some((std::mem::replace(&mut self.storage, storage), models));
-        self.has_log_fault = true;
         self.deleted_since_restore.clear();
         if was_running {
             self.start_feed();
@@ -276,6 +284,11 @@ impl<'a> World<'a> {
             let is_interrupted = interruption.is_some() && self.watch.lock().interruption.is_none();
             match result {
                 _ if is_interrupted => break,
+                // This appends nothing to a fork that ends with the anchor of its source.
+                Ok(1) if !must_refuse && choice == Event::Keep => {
+                    let kept = documents(&self.store.table(collection.id()));
+                    self.watch.lock().models[index_of(collection.id())].keep(kept.into_values());
+                }
                 Ok(1) if !must_refuse => {}
                 Err(error) if may_refuse && matches!(error.downcast_ref(), Some(Error::Invalid(_))) => {}
                 result => return Err(format!("{choice:?} of {collection} has returned {result:?}")),
@@ -347,11 +360,11 @@ impl<'a> World<'a> {
             let id = StreamId::named(name);
             let is_purged = self.ingest.collection(id).stats().unwrap().purged_records() > 0;
             let may_lack_purged =
-                is_purged && (model.was_born_purged || watch.was_restored || self.has_log_fault);
+                is_purged && (model.was_born_purged || watch.was_restored || watch.has_log_fault);
             let stored = documents(&self.store.table(id));
             let is_right = match states.get(&id) {
                 None => !diverged.contains(&id) && (stored == model.rows || model.is_kept),
-                Some(SubscriptionState::Diverged) => self.has_log_fault && diverged.contains(&id),
+                Some(SubscriptionState::Diverged) => watch.has_log_fault && diverged.contains(&id),
                 Some(_) => may_lack_purged || model.has_bad_record && !self.history.has_dead_letters,
             };
             if !is_right {
@@ -367,6 +380,10 @@ impl<'a> World<'a> {
 
 fn open(storage: &MemoryStorage) -> Ingest {
     IngestOptions::new().log(small_options()).open_storage(Arc::new(storage.clone())).unwrap()
+}
+
+fn index_of(id: StreamId) -> usize {
+    COLLECTIONS.iter().position(|name| StreamId::named(name) == id).unwrap()
 }
 
 /// Returns the document of each row.
