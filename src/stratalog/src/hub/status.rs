@@ -65,11 +65,11 @@ pub struct SubscriptionStatus {
     pub failing_batch: Option<FailingBatch>,
     /// The total number of records consumed.
     pub delivered: u64,
-    /// The total number of purged records that were [skipped](SubscribeOptions::skip_purged).
+    /// The total number of purged records that were [skipped](super::SubscribeOptions::skip_purged).
     ///
     /// If a SeqId that was given as the start or the end lies among them, their number is unknown and counts as one.
     pub skipped_records: u64,
-    /// The total number of records that were skipped after the [`dead_letter`](SubscribeOptions::dead_letter) hook had
+    /// The total number of records that were skipped after the [`dead_letter`](super::SubscribeOptions::dead_letter) hook had
     /// received them. They also count as consumed.
     pub dead_letters: u64,
     /// The total number of failed callbacks, reads, cursor updates and purges.

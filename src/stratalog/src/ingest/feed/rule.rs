@@ -111,7 +111,8 @@ impl Obstacle {
         match self {
             Obstacle::Diverged if collection.has_waiting_deletion() => format!(
                 "collection {collection} has diverged, so its deletion has to wait: the store has records that the log lacks. \
-                 Bring the right log or store back, or call the feed's rebuild to erase the store's rows"
+                 Bring the right log or store back, or call the feed's rebuild to erase the store's rows, unless they are \
+                 newer than the deletion; the feed's keep says what to do in that case"
             ),
             Obstacle::Diverged => format!(
                 "collection {collection} has diverged: the store has records that the log lacks, so the log was restored or \
