@@ -4,11 +4,12 @@ use std::hint::black_box;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use clap::Parser;
+use clap::{Parser, value_parser};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stratalog::ingest::{Ingest, OperationRecord, Subscriptions};
@@ -17,6 +18,9 @@ use stratalog_compare::{quantile, sample};
 
 const PRODUCERS: u64 = 16;
 const BATCH_RECORDS: usize = 10;
+const CHECKPOINTS: usize = 9;
+/// The time for which the producers run after each checkpoint, so that its effects have ended before the next.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Measure 16 producers that submit batches of 10 real records to random collections.
 #[derive(Debug, Parser)]
@@ -24,14 +28,20 @@ struct Args {
     /// Directory for temporary data, on the disk to measure
     dir: PathBuf,
     /// Numbers of collections
-    #[arg(long, value_delimiter = ',', default_value = "1,1000,10000,100000", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_delimiter = ',', default_value = "1,1000,10000,100000", value_parser = value_parser!(u32).range(1..))]
     collections: Vec<u32>,
     /// Number of interleaved rounds
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
     /// Duration of one measurement
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Records to submit before the measurement. After the default, even a log with 100,000 collections recycles its files.
+    #[arg(long, default_value_t = 500_000)]
+    warm_up_records: usize,
+    /// Time for which each callback sleeps
+    #[arg(long, default_value_t = 0)]
+    sink_millis: u64,
     /// Make one measurement with this number of collections, and print it as JSON
     #[arg(long, hide = true)]
     child: Option<u32>,
@@ -44,10 +54,13 @@ struct Measurement {
     median_millis: f64,
     p99_millis: f64,
     memory_mebibytes: f64,
+    threads: f64,
+    /// The longest append beside a checkpoint, as the median of several checkpoints.
+    stall_millis: f64,
 }
 
 /// Subscribes with a cursor, and adds the delay of each batch to `delays`.
-fn subscribe(ingest: &Ingest, delays: Arc<Mutex<Vec<f64>>>) -> Result<Subscriptions> {
+fn subscribe(ingest: &Ingest, sink_time: Duration, delays: Arc<Mutex<Vec<f64>>>) -> Result<Subscriptions> {
     let options = SubscribeOptions::new().start(Start::cursor("indexer")).purge(true);
     Ok(ingest.subscribe_all(options, move |_, entries| {
         let now = SystemTime::UNIX_EPOCH.elapsed()?.as_micros() as i64;
@@ -55,40 +68,88 @@ fn subscribe(ingest: &Ingest, delays: Arc<Mutex<Vec<f64>>>) -> Result<Subscripti
         let batches = entries.iter().filter(|entry| entry.log_offset.0 % BATCH_RECORDS as u64 == 1);
         delays.lock().extend(batches.map(|entry| (now - entry.unix_micros) as f64 / 1e3));
         entries.iter().for_each(|entry| _ = black_box(entry.record.to_record()));
+        thread::sleep(sink_time);
         Ok(())
     })?)
 }
 
-/// Submits batches until `end`, and returns the number of records.
-fn produce(
-    ingest: &Ingest,
-    names: &[String],
-    records: &[OperationRecord],
-    seed: u64,
-    end: Instant,
-) -> Result<usize> {
-    let mut random = fastrand::Rng::with_seed(seed);
-    let mut count = 0;
-    while Instant::now() < end {
-        let batch = &records[random.usize(..records.len() - BATCH_RECORDS)..][..BATCH_RECORDS];
-        ingest.submit_embeddings(names[random.usize(..names.len())].as_str(), batch)?;
-        count += BATCH_RECORDS;
-    }
-    Ok(count)
+/// The threads that submit batches, and what they have observed.
+struct Producers<'a> {
+    ingest: &'a Ingest,
+    names: &'a [String],
+    records: &'a [OperationRecord],
+    batches: AtomicUsize,
+    longest_micros: AtomicU64,
+    is_stopped: AtomicBool,
 }
 
-/// Blocks until the consumer has received `batches` batches.
-fn drain(delays: &Mutex<Vec<f64>>, batches: usize) {
+impl<'a> Producers<'a> {
+    fn new(ingest: &'a Ingest, names: &'a [String], records: &'a [OperationRecord]) -> Self {
+        let (batches, longest_micros, is_stopped) = Default::default();
+        Producers { ingest, names, records, batches, longest_micros, is_stopped }
+    }
+
+    /// Submits batches for as long as `observe` runs.
+    fn run_during<T>(&self, observe: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.is_stopped.store(false, Ordering::Relaxed);
+        thread::scope(|scope| {
+            let threads: Vec<_> = (0..PRODUCERS).map(|_| scope.spawn(|| self.produce())).collect();
+            let result = observe();
+            self.is_stopped.store(true, Ordering::Relaxed);
+            for thread in threads {
+                thread.join().map_err(|_| anyhow!("a producer panicked"))??;
+            }
+            result
+        })
+    }
+
+    fn produce(&self) -> Result<()> {
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            let batch = &self.records[fastrand::usize(..self.records.len() - BATCH_RECORDS)..][..BATCH_RECORDS];
+            let name = self.names[fastrand::usize(..self.names.len())].as_str();
+            let start = Instant::now();
+            let result = self.ingest.submit_embeddings(name, batch);
+            result.inspect_err(|_| self.is_stopped.store(true, Ordering::Relaxed))?;
+            self.longest_micros.fetch_max(start.elapsed().as_micros() as u64, Ordering::Relaxed);
+            self.batches.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Blocks until `count` batches have been submitted, or a producer has failed.
+    fn wait_for_batches(&self, count: usize) {
+        while self.batches.load(Ordering::Relaxed) < count && !self.is_stopped.load(Ordering::Relaxed) {
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Returns the number of batches that have been submitted since the last call.
+    fn take_batches(&self) -> usize {
+        self.batches.swap(0, Ordering::Relaxed)
+    }
+
+    /// Writes a checkpoint, and returns the duration in milliseconds of the longest append beside it.
+    fn measure_stall(&self) -> Result<f64> {
+        self.longest_micros.store(0, Ordering::Relaxed);
+        self.ingest.log().context("the log is not local")?.checkpoint()?;
+        thread::sleep(CHECKPOINT_PAUSE);
+        Ok(self.longest_micros.load(Ordering::Relaxed) as f64 / 1e3)
+    }
+}
+
+/// Blocks until the consumer has received `batches` batches, and returns their delays.
+fn drain(delays: &Mutex<Vec<f64>>, batches: usize) -> Vec<f64> {
     while delays.lock().len() < batches {
         thread::sleep(Duration::from_millis(1));
     }
+    std::mem::take(&mut *delays.lock())
 }
 
-/// Returns the anonymous resident memory of this process, which excludes the log's mapped files.
-fn memory_mebibytes() -> Result<f64> {
+/// Returns a number from the status of this process.
+fn process_status(field: &str) -> Result<f64> {
     let status = fs::read_to_string("/proc/self/status")?;
-    let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
-    Ok(field.context("the process status lacks RssAnon")?.trim().parse::<f64>()? / 1024.0)
+    let value = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
+    Ok(value.with_context(|| format!("the process status lacks {field}"))?.parse()?)
 }
 
 fn measure(args: &Args, records: &[OperationRecord], collections: u32) -> Result<Measurement> {
@@ -96,40 +157,46 @@ fn measure(args: &Args, records: &[OperationRecord], collections: u32) -> Result
     let ingest = Ingest::open(dir.path())?;
     let names: Vec<_> = (0..collections).map(|n| format!("tenant-{n}")).collect();
     let delays = Arc::new(Mutex::new(Vec::new()));
-    let consumer = subscribe(&ingest, Arc::clone(&delays))?;
+    let consumer = subscribe(&ingest, Duration::from_millis(args.sink_millis), Arc::clone(&delays))?;
     for name in &names {
         drop(ingest.collection(name).submit(&[OperationRecord::delete("first")])?);
     }
     ingest.sync()?;
     drain(&delays, names.len());
-    delays.lock().clear();
+
+    let producers = Producers::new(&ingest, &names, records);
+    producers.run_during(|| {
+        producers.wait_for_batches(args.warm_up_records / BATCH_RECORDS);
+        Ok(())
+    })?;
+    drain(&delays, producers.take_batches());
 
     let start = Instant::now();
-    let end = start + Duration::from_secs(args.seconds);
-    let count = thread::scope(|scope| {
-        let (ingest, names) = (&ingest, &names);
-        let spawn = |seed| scope.spawn(move || produce(ingest, names, records, seed, end));
-        let threads: Vec<_> = (0..PRODUCERS).map(spawn).collect();
-        let counts =
-            threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a producer panicked"))?);
-        counts.sum::<Result<usize>>()
+    let threads = producers.run_during(|| {
+        thread::sleep(Duration::from_secs(args.seconds));
+        process_status("Threads:")
     })?;
-    drain(&delays, count / BATCH_RECORDS);
-    let records_per_second = count as f64 / start.elapsed().as_secs_f64();
-    let memory_mebibytes = memory_mebibytes()?;
+    let batches = producers.take_batches();
+    let measured_delays = drain(&delays, batches);
+    let records_per_second = (batches * BATCH_RECORDS) as f64 / start.elapsed().as_secs_f64();
+    // Anonymous memory excludes the log's mapped files.
+    let memory_mebibytes = process_status("RssAnon:")? / 1024.0;
+
+    let stalls = producers.run_during(|| (0..CHECKPOINTS).map(|_| producers.measure_stall()).collect())?;
+    drain(&delays, producers.take_batches());
 
     // This waits for the last advances of the cursors, and for their purges.
     drop(consumer);
     let is_purged = ingest.collections()?.iter().all(|info| info.status.log_offsets.is_empty());
     ensure!(is_purged, "the consumer has left records in the log");
     ingest.close()?;
-    let delays = std::mem::take(&mut *delays.lock());
-    let median_millis = quantile(delays.clone(), 0.5);
     Ok(Measurement {
         records_per_second,
-        median_millis,
-        p99_millis: quantile(delays, 0.99),
+        median_millis: quantile(measured_delays.clone(), 0.5),
+        p99_millis: quantile(measured_delays, 0.99),
         memory_mebibytes,
+        threads: threads - (PRODUCERS + 1) as f64,
+        stall_millis: quantile(stalls, 0.5),
     })
 }
 
@@ -152,15 +219,21 @@ fn main() -> Result<()> {
     let round = |_| args.collections.iter().copied().map(measure_in_child).collect();
     let rounds: Vec<Vec<_>> = (0..args.rounds).map(round).collect::<Result<_>>()?;
     let median = |value: &dyn Fn(&Vec<Measurement>) -> f64| quantile(rounds.iter().map(value).collect(), 0.5);
-    println!("| Collections | Records/s | Ratio to the first row | Delay, ms | p99 | Memory, MiB |");
-    println!("|--:|--:|--:|--:|--:|--:|");
+    println!(
+        "| Collections | Records/s | Ratio to the first row | Delay, ms | p99 | Memory, MiB | Threads | Stall, ms |"
+    );
+    println!("|--:|--:|--:|--:|--:|--:|--:|--:|");
     for (row, collections) in args.collections.iter().enumerate() {
         let rate = median(&|round| round[row].records_per_second);
         let ratio = median(&|round| round[row].records_per_second / round[0].records_per_second);
         let delay = median(&|round| round[row].median_millis);
         let p99 = median(&|round| round[row].p99_millis);
         let memory = median(&|round| round[row].memory_mebibytes);
-        println!("| {collections} | {rate:.0} | {ratio:.2} | {delay:.1} | {p99:.1} | {memory:.0} |");
+        let threads = median(&|round| round[row].threads);
+        let stall = median(&|round| round[row].stall_millis);
+        println!(
+            "| {collections} | {rate:.0} | {ratio:.2} | {delay:.1} | {p99:.1} | {memory:.0} | {threads} | {stall:.1} |"
+        );
     }
     Ok(())
 }
