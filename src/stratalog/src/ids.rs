@@ -107,6 +107,8 @@ pub struct StreamId(pub(crate) [u8; 16]);
 impl StreamId {
     /// The ID stored in frames and control records that do not refer to a stream.
     pub(crate) const NIL: StreamId = StreamId::from_u128(0);
+    /// The ID that sorts after all others.
+    pub(crate) const MAX: StreamId = StreamId::from_u128(u128::MAX);
 
     /// The reserved stream that holds the *log-wide cursors*, which
     /// [`subscribe_all`](crate::ingest::Ingest::subscribe_all) creates. It is not a collection.
@@ -152,6 +154,11 @@ impl StreamId {
     /// Returns whether this ID may have been [derived from a name](Self::named).
     pub(crate) fn may_be_named(self) -> bool {
         Uuid::from_bytes(self.0).get_version_num() == 5
+    }
+
+    /// Returns the ID that sorts directly after this one, if there is one.
+    pub(crate) fn successor(self) -> Option<Self> {
+        u128::from_be_bytes(self.0).checked_add(1).map(StreamId::from_u128)
     }
 }
 

@@ -105,7 +105,8 @@ impl<'a> Producers<'a> {
 
     fn produce(&self) -> Result<()> {
         while !self.is_stopped.load(Ordering::Relaxed) {
-            let batch = &self.records[fastrand::usize(..self.records.len() - BATCH_RECORDS)..][..BATCH_RECORDS];
+            let batch =
+                &self.records[fastrand::usize(..self.records.len() - BATCH_RECORDS)..][..BATCH_RECORDS];
             let name = self.names[fastrand::usize(..self.names.len())].as_str();
             let start = Instant::now();
             let result = self.ingest.submit_embeddings(name, batch);

@@ -109,7 +109,7 @@ pub(super) fn salvage_metadata(mut scan: ScanResult, end: u64, is_copy: bool) ->
     scan.streams.merge(&table);
     let state = &scan.controls.state;
     let cursors = state.cursors().map(|(stream, _, point)| (stream, point));
-    let forks = state.forks().to_records().into_iter().map(|fork| (fork.source, fork.upto));
+    let forks = state.forks().records(..).map(|fork| (fork.source, fork.upto));
     let undone = scan.controls.furthest.iter().map(|(stream, point)| (*stream, *point));
     for (stream, point) in cursors.chain(forks).chain(state.purge_points()).chain(undone) {
         scan.streams.extend_to(stream, point);

@@ -1,6 +1,7 @@
 //! Log metadata: streams, producers, cursors, attributes, purge points and forks.
 
 pub(crate) mod attributes;
+mod capture;
 pub(crate) mod changes;
 pub(crate) mod claims;
 pub(crate) mod control_state;
@@ -14,7 +15,7 @@ pub(crate) mod streams;
 use std::ops::{Deref, DerefMut};
 
 use crate::error::{Error, Result};
-use crate::format::checkpoint::{StreamState, StreamTable};
+use crate::format::checkpoint::{Contents, StreamState, StreamTable};
 use crate::format::control::{Control, Point};
 use crate::ids::{LogOffset, SeqId, StreamId, StreamName};
 use crate::log::lock_order;
@@ -94,6 +95,11 @@ impl Metadata {
 
     pub(crate) fn write(&self) -> impl DerefMut<Target = ControlState> {
         self.control.write()
+    }
+
+    /// Like [`ControlState::encode`], but lets commits continue. The caller must hold the checkpoint lock.
+    pub(crate) fn encode(&self, streams: Vec<(StreamId, StreamState)>) -> Contents {
+        capture::encode(&self.control, streams)
     }
 
     /// Applies committed control records.
