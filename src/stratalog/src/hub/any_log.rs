@@ -12,7 +12,7 @@ use crate::log::engine::Engine;
 use crate::log::metadata::claims::CursorStore;
 use crate::log::read::{backlog, start};
 use crate::log::write::flush;
-use crate::log::{CommitObserver, CursorState, Reader, Record, Save, SaveReport};
+use crate::log::{CommitObserver, CursorState, Reader, Record, Save, SaveReport, Saved};
 use crate::options::Maintenance;
 use crate::pool::WeakPool;
 
@@ -75,6 +75,16 @@ pub(crate) trait AnyLog: CursorStore + fmt::Debug {
 
     /// Durably stores a subscription's progress.
     fn save(&self, save: Save) -> Result<SaveReport>;
+
+    /// Like [`save`](Self::save), for several subscriptions.
+    fn save_all(&self, saves: Vec<Save>) -> Vec<Result<SaveReport>> {
+        saves.into_iter().map(|save| self.save(save)).collect()
+    }
+
+    /// Returns whether [`save_all`](Self::save_all) waits only as long as a single save would.
+    fn shares_saves(&self) -> bool {
+        false
+    }
 
     /// Returns whether the log is read-only. Such a log sends no notifications and must be polled.
     fn is_read_only(&self) -> bool {
@@ -203,6 +213,18 @@ impl AnyLog for Engine {
 
     fn save(&self, save: Save) -> Result<SaveReport> {
         self.save_many(&[save])?.pop().ok_or(Error::Internal("a save has no result"))?.into_result()
+    }
+
+    fn save_all(&self, saves: Vec<Save>) -> Vec<Result<SaveReport>> {
+        match self.save_many(&saves) {
+            Ok(results) => results.into_iter().map(Saved::into_result).collect(),
+            Err(error) => vec![Err(error); saves.len()],
+        }
+    }
+
+    fn shares_saves(&self) -> bool {
+        // A buffered save does not wait.
+        self.appender.syncs_each_group()
     }
 
     fn is_read_only(&self) -> bool {

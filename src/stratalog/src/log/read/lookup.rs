@@ -246,10 +246,13 @@ fn last_readable(
 
 /// Returns the control record that purges a stream up to `upto`, or `None` if it is already purged that far.
 pub(crate) fn purge_record(source: &RecordSource, stream: StreamId, upto: Point) -> Result<Option<Control>> {
+    let is_new = || upto.log_offset > source.metadata.purge_point(stream).log_offset;
+    if !is_new() {
+        return Ok(None);
+    }
     // Use the exact SeqId of the last purged record. With a later one, a cursor at that record would look
     // overrun.
     let seq = locate(source, stream, upto.log_offset)?.map_or(upto.seq, |found| found.seq());
-    // This comes second, because a concurrent purge would also keep the record from being found.
-    let is_new = upto.log_offset > source.metadata.purge_point(stream).log_offset;
-    Ok(is_new.then_some(Control::Purge { stream, upto: Point { seq, ..upto } }))
+    // A concurrent purge would also keep the record from being found.
+    Ok(is_new().then_some(Control::Purge { stream, upto: Point { seq, ..upto } }))
 }

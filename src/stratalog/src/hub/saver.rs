@@ -1,0 +1,69 @@
+//! Lets one worker, the *saver*, store the cursors of many collections together.
+//!
+//! A save waits for a sync. If each turn did so on its own worker, a consumer of many collections would block a thread
+//! for every collection that has had a record during the last sync. A turn that has caught up is therefore left to the
+//! saver, which is the first worker that has needed to save, until no turn is waiting. The subscription still counts as
+//! running, so it delivers nothing, and cannot end, before its cursor is saved.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use super::cursor::ConsumerCursor;
+use super::delivery::{Outcome, catch_up, check_save, end_turn, finish};
+use super::state::HubState;
+use super::subscription::{Subscription, Task};
+use crate::error::{Error, Result};
+
+/// Once this many turns are waiting, the worker that has added the last one saves them itself. Deliveries therefore
+/// cannot outrun a slow disk, which limits what a crash repeats.
+pub(super) const MAX_WAITING_TURNS: usize = 128;
+
+const DELIVERED: Outcome = Outcome::Delivered { is_behind: false, is_shared: false };
+
+/// A turn that has delivered its records, and has yet to save its cursor.
+pub(super) struct Turn {
+    pub(super) subscription: Arc<Subscription>,
+    pub(super) task: Box<Task>,
+}
+
+/// Returns whether a turn that has ended with `outcome` may be [shared](share).
+///
+/// Ending a subscription drops its callback, which could hold up the other turns. Supervised ones have a common callback.
+pub(super) fn accepts(state: &HubState, subscription: &Subscription, outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Delivered { is_behind: false, .. })
+        && subscription.is_supervised()
+        && subscription.cursor().is_some()
+        && state.log.shares_saves()
+}
+
+/// Leaves `turn` to the saver, or else saves it along with those that other workers leave.
+pub(super) fn share(state: &HubState, turn: Turn) {
+    let mut turns = state.scheduler().hand_over(turn);
+    while !turns.is_empty() {
+        let cursors: Vec<_> = turns.iter().filter_map(|turn| turn.subscription.cursor()).collect();
+        let results =
+            catch_unwind(AssertUnwindSafe(|| ConsumerCursor::save_all(state.log.as_ref(), &cursors)))
+                .unwrap_or_else(|_| vec![Err(Error::Internal("the log panicked")); turns.len()]);
+        turns.into_iter().zip(results).for_each(|(turn, result)| turn.end(state, result));
+        turns = state.scheduler().take_waiting_turns();
+    }
+}
+
+impl Turn {
+    /// Suspends or retires the subscription, given the result of its save. This never calls the callback.
+    fn end(self, state: &HubState, result: Result<bool>) {
+        let Turn { subscription, mut task } = self;
+        let saved = check_save(state, &subscription, result);
+        // A short batch does not prove this, because the search for a dead letter also shortens batches.
+        let position = subscription.position();
+        let is_at_end = state.log.newest(subscription.stream).is_some_and(|(newest, _)| newest <= position);
+        let outcome = match saved {
+            Ok(()) if is_at_end => catch_up(state, &subscription, &mut task, position),
+            saved => end_turn(&mut task, DELIVERED, saved),
+        };
+        if let Some(task) = finish(state, &subscription, task, outcome) {
+            // More records have arrived, so the subscription goes back into the queue.
+            finish(state, &subscription, task, DELIVERED);
+        }
+    }
+}
