@@ -16,13 +16,12 @@ use stratalog::ingest::{Ingest, OperationRecord, Subscriptions};
 use stratalog::{Start, SubscribeOptions};
 use stratalog_compare::{quantile, sample};
 
-const PRODUCERS: u64 = 16;
 const BATCH_RECORDS: usize = 10;
 const CHECKPOINTS: usize = 9;
 /// The time for which the producers run after each checkpoint, so that its effects have ended before the next.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Measure 16 producers that submit batches of 10 real records to random collections.
+/// Measure producers that submit batches of 10 real records to random collections.
 #[derive(Debug, Parser)]
 struct Args {
     /// Directory for temporary data, on the disk to measure
@@ -30,6 +29,9 @@ struct Args {
     /// Numbers of collections
     #[arg(long, value_delimiter = ',', default_value = "1,1000,10000,100000", value_parser = value_parser!(u32).range(1..))]
     collections: Vec<u32>,
+    /// Number of threads that submit batches
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..))]
+    producers: u16,
     /// Number of interleaved rounds
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
@@ -54,6 +56,7 @@ struct Measurement {
     median_millis: f64,
     p99_millis: f64,
     memory_mebibytes: f64,
+    /// The log's threads, without those of this program.
     threads: f64,
     /// The longest append beside a checkpoint, as the median of several checkpoints.
     stall_millis: f64,
@@ -75,6 +78,7 @@ fn subscribe(ingest: &Ingest, sink_time: Duration, delays: Arc<Mutex<Vec<f64>>>)
 
 /// The threads that submit batches, and what they have observed.
 struct Producers<'a> {
+    count: u16,
     ingest: &'a Ingest,
     names: &'a [String],
     records: &'a [OperationRecord],
@@ -84,16 +88,16 @@ struct Producers<'a> {
 }
 
 impl<'a> Producers<'a> {
-    fn new(ingest: &'a Ingest, names: &'a [String], records: &'a [OperationRecord]) -> Self {
+    fn new(count: u16, ingest: &'a Ingest, names: &'a [String], records: &'a [OperationRecord]) -> Self {
         let (batches, longest_micros, is_stopped) = Default::default();
-        Producers { ingest, names, records, batches, longest_micros, is_stopped }
+        Producers { count, ingest, names, records, batches, longest_micros, is_stopped }
     }
 
     /// Submits batches for as long as `observe` runs.
     fn run_during<T>(&self, observe: impl FnOnce() -> Result<T>) -> Result<T> {
         self.is_stopped.store(false, Ordering::Relaxed);
         thread::scope(|scope| {
-            let threads: Vec<_> = (0..PRODUCERS).map(|_| scope.spawn(|| self.produce())).collect();
+            let threads: Vec<_> = (0..self.count).map(|_| scope.spawn(|| self.produce())).collect();
             let result = observe();
             self.is_stopped.store(true, Ordering::Relaxed);
             for thread in threads {
@@ -165,7 +169,7 @@ fn measure(args: &Args, records: &[OperationRecord], collections: u32) -> Result
     ingest.sync()?;
     drain(&delays, names.len());
 
-    let producers = Producers::new(&ingest, &names, records);
+    let producers = Producers::new(args.producers, &ingest, &names, records);
     producers.run_during(|| {
         producers.wait_for_batches(args.warm_up_records / BATCH_RECORDS);
         Ok(())
@@ -196,7 +200,7 @@ fn measure(args: &Args, records: &[OperationRecord], collections: u32) -> Result
         median_millis: quantile(measured_delays.clone(), 0.5),
         p99_millis: quantile(measured_delays, 0.99),
         memory_mebibytes,
-        threads: threads - (PRODUCERS + 1) as f64,
+        threads: threads - f64::from(args.producers) - 1.0,
         stall_millis: quantile(stalls, 0.5),
     })
 }

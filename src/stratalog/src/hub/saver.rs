@@ -4,6 +4,9 @@
 //! for every collection that has had a record during the last sync. A turn that has caught up is therefore left to the
 //! saver, which is the first worker that has needed to save, until no turn is waiting. The subscription still counts as
 //! running, so it delivers nothing, and cannot end, before its cursor is saved.
+//!
+//! A turn may wait one sync longer for the saver than for a save of its own. That delays only the records which arrive in
+//! the meantime, so a collection that has had any saves by itself until it has caught up.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -29,8 +32,9 @@ pub(super) struct Turn {
 /// Returns whether a turn that has ended with `outcome` may be [shared](share).
 ///
 /// Ending a subscription drops its callback, which could hold up the other turns. Supervised ones have a common callback.
-pub(super) fn accepts(state: &HubState, subscription: &Subscription, outcome: &Outcome) -> bool {
+pub(super) fn accepts(state: &HubState, subscription: &Subscription, task: &Task, outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Delivered { is_behind: false, .. })
+        && !task.is_busy
         && subscription.is_supervised()
         && subscription.cursor().is_some()
         && state.log.shares_saves()
@@ -54,11 +58,11 @@ impl Turn {
     fn end(self, state: &HubState, result: Result<bool>) {
         let Turn { subscription, mut task } = self;
         let saved = check_save(state, &subscription, result);
-        // A short batch does not prove this, because the search for a dead letter also shortens batches.
         let position = subscription.position();
-        let is_at_end = state.log.newest(subscription.stream).is_some_and(|(newest, _)| newest <= position);
+        // The batch may have been cut short in the search for a dead letter, so only the log knows where the stream ends.
+        task.is_busy = state.log.newest(subscription.stream).is_some_and(|(newest, _)| newest > position);
         let outcome = match saved {
-            Ok(()) if is_at_end => catch_up(state, &subscription, &mut task, position),
+            Ok(()) if !task.is_busy => catch_up(state, &subscription, &mut task, position),
             saved => end_turn(&mut task, DELIVERED, saved),
         };
         if let Some(task) = finish(state, &subscription, task, outcome) {
