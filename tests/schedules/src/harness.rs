@@ -147,7 +147,11 @@ impl Deliveries {
     }
 
     pub(crate) fn record(&self, records: &[Record]) {
-        self.seq_ids.lock().unwrap().extend(records.iter().map(|record| record.seq_id.0));
+        self.record_seq_ids(records.iter().map(|record| record.seq_id));
+    }
+
+    pub(crate) fn record_seq_ids(&self, seq_ids: impl Iterator<Item = SeqId>) {
+        self.seq_ids.lock().unwrap().extend(seq_ids.map(|seq_id| seq_id.0));
         self.changed.notify_all();
     }
 

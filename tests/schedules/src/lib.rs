@@ -17,6 +17,7 @@ mod names;
 #[path = "../../testkit/src/pull.rs"]
 mod pull;
 mod read;
+mod saver;
 mod subscribe;
 mod sync_failure;
 mod unsubscribe;

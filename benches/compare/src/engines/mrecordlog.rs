@@ -7,12 +7,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mrecordlog::{MultiRecordLog, SyncPolicy};
 use stratalog_bench::Workload;
-use stratalog_bench::engine::{Config, Engine, EngineInfo, Producer, Queue, Visitor};
+use stratalog_bench::engine::{Engine, EngineInfo, Producer, Queue, Visitor};
 use tokio::runtime::{Builder, Runtime};
 
-pub(super) const INFO: EngineInfo = EngineInfo {
-    supports: |workload| matches!(workload, Workload::Queue { .. }),
-    ..EngineInfo::new("mrecordlog", open)
+/// The default policy passes each append to the operating system, so it survives a crash of the process, as ours does.
+pub(super) const DEFAULT: EngineInfo =
+    EngineInfo { supports, ..EngineInfo::new("mrecordlog", |dir, _| open(dir, SyncPolicy::OnAppend)) };
+
+/// This policy keeps appends in a buffer of the process, which a crash loses.
+pub(super) const DELAYED: EngineInfo = EngineInfo {
+    supports,
+    ..EngineInfo::new("mrecordlog-delayed", |dir, _| open(dir, SyncPolicy::OnDelay(Duration::from_secs(5))))
 };
 
 struct RecordLog {
@@ -20,10 +25,12 @@ struct RecordLog {
     runtime: Runtime,
 }
 
-fn open(dir: &Path, _: Config) -> Result<Box<dyn Engine>> {
+fn supports(workload: Workload) -> bool {
+    matches!(workload, Workload::Queue { .. })
+}
+
+fn open(dir: &Path, policy: SyncPolicy) -> Result<Box<dyn Engine>> {
     let runtime = Builder::new_current_thread().build()?;
-    // This keeps appends in a buffer of the process, so unlike ours they do not survive its crash.
-    let policy = SyncPolicy::OnDelay(Duration::from_secs(5));
     let log = runtime.block_on(MultiRecordLog::open_with_prefs(dir, policy))?;
     Ok(Box::new(RecordLog { log, runtime }))
 }

@@ -16,6 +16,7 @@ mod options;
 mod pull;
 mod purges;
 mod ranges;
+mod shared_saves;
 mod sharing;
 mod skips;
 mod status;
