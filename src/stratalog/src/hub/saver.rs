@@ -5,8 +5,8 @@
 //! saver, which is the first worker that has needed to save, until no turn is waiting. The subscription still counts as
 //! running, so it delivers nothing, and cannot end, before its cursor is saved.
 //!
-//! A turn may wait one sync longer for the saver than for a save of its own. That delays only the records which arrive in
-//! the meantime, so a collection that has had any saves by itself until it has caught up.
+//! A turn may wait one sync longer for the saver than for a save of its own. That matters only if more records arrive in
+//! the meantime. The collection is then *busy*, and saves its own cursor until it has caught up.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -31,7 +31,8 @@ pub(super) struct Turn {
 
 /// Returns whether a turn that has ended with `outcome` may be [shared](share).
 ///
-/// Ending a subscription drops its callback, which could hold up the other turns. Supervised ones have a common callback.
+/// The saver may have to retire a subscription. An ordinary one then drops its callback, whose destructor could hold up the
+/// other turns, whereas supervised ones have a callback in common.
 pub(super) fn accepts(state: &HubState, subscription: &Subscription, task: &Task, outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Delivered { is_behind: false, .. })
         && !task.is_busy
