@@ -31,7 +31,7 @@ fn assert_saved(ingest: &Ingest, deliveries: &Deliveries) {
     let passed = |name| {
         let collection = ingest.collection(name);
         let cursor = collection.cursor("c").get().unwrap().unwrap();
-        collection.read(..=cursor.log_offset).unwrap().map(|entry| entry.unwrap().seq_id)
+        collection.read(..=cursor.seq_id).unwrap().map(|entry| entry.unwrap().seq_id)
     };
     let mut saved: Vec<_> = COLLECTIONS.into_iter().flat_map(passed).collect();
     let mut delivered: Vec<_> = deliveries.seq_ids().into_iter().map(SeqId).collect();
