@@ -241,7 +241,7 @@ impl Announcer {
                     let cursor = &announcer.cursor;
                     let message =
                         format!("failed to record that it holds the lease of cursor {cursor:?}: {error}");
-                    report(Incident::LogFailure, &message);
+                    report(Incident::LeaseFailure, &message);
                 }
             }
             Some(UPDATE_INTERVAL)
