@@ -12,16 +12,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::cursor::ConsumerCursor;
-use super::delivery::{Outcome, catch_up, check_save, end_turn, finish};
+use super::delivery::{Outcome, catch_up, check_save, end_turn, finish, stop_on_panic};
 use super::state::HubState;
 use super::subscription::{Subscription, Task};
 use crate::error::{Error, Result};
 
-/// Once this many turns are waiting, the worker that has added the last one saves them itself. Deliveries therefore
-/// cannot outrun a slow disk, which limits what a crash repeats.
+/// Once this many turns are waiting, the worker that has added the last one saves them itself. However slow the disk
+/// is, a crash therefore repeats at most this many turns for each worker.
 pub(super) const MAX_WAITING_TURNS: usize = 128;
 
-const DELIVERED: Outcome = Outcome::Delivered { is_behind: false, is_shared: false };
+/// The outcome that leaves the next turn to any worker.
+const REQUEUE: Outcome = Outcome::Delivered { is_behind: false, is_shared: false };
 
 /// A turn that has delivered its records, and has yet to save its cursor.
 pub(super) struct Turn {
@@ -32,7 +33,7 @@ pub(super) struct Turn {
 /// Returns whether a turn that has ended with `outcome` may be [shared](share).
 ///
 /// The saver may have to retire a subscription. An ordinary one then drops its callback, whose destructor could hold up the
-/// other turns, whereas supervised ones have a callback in common.
+/// other turns. The callback of a supervised one belongs to its supervisor.
 pub(super) fn accepts(state: &HubState, subscription: &Subscription, task: &Task, outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Delivered { is_behind: false, .. })
         && !task.is_busy
@@ -46,6 +47,7 @@ pub(super) fn share(state: &HubState, turn: Turn) {
     let mut turns = state.scheduler().hand_over(turn);
     while !turns.is_empty() {
         let cursors: Vec<_> = turns.iter().filter_map(|turn| turn.subscription.cursor()).collect();
+        // After this error, each subscription repeats its save alone, and reports the panic if that recurs.
         let results =
             catch_unwind(AssertUnwindSafe(|| ConsumerCursor::save_all(state.log.as_ref(), &cursors)))
                 .unwrap_or_else(|_| vec![Err(Error::Internal("the log panicked")); turns.len()]);
@@ -58,17 +60,20 @@ impl Turn {
     /// Suspends or retires the subscription, given the result of its save. This never calls the callback.
     fn end(self, state: &HubState, result: Result<bool>) {
         let Turn { subscription, mut task } = self;
-        let saved = check_save(state, &subscription, result);
-        let position = subscription.position();
-        // The batch may have been cut short in the search for a dead letter, so only the log knows where the stream ends.
-        task.is_busy = state.log.newest(subscription.stream).is_some_and(|(newest, _)| newest > position);
-        let outcome = match saved {
-            Ok(()) if !task.is_busy => catch_up(state, &subscription, &mut task, position),
-            saved => end_turn(&mut task, DELIVERED, saved),
+        let conclude = || {
+            let saved = check_save(state, &subscription, result);
+            let position = subscription.position();
+            // Records may remain without a new commit, because the search for a dead letter shortens batches.
+            task.is_busy = state.log.newest(subscription.stream).is_some_and(|(newest, _)| newest > position);
+            match saved {
+                Ok(()) if !task.is_busy => catch_up(state, &subscription, &mut task, position),
+                saved => end_turn(&mut task, REQUEUE, saved),
+            }
         };
+        let outcome = stop_on_panic(&subscription, conclude).unwrap_or_else(|stop| stop);
         if let Some(task) = finish(state, &subscription, task, outcome) {
-            // More records have arrived, so the subscription goes back into the queue.
-            finish(state, &subscription, task, DELIVERED);
+            // A commit has kept the subscription from becoming idle. Nothing can keep it from being queued.
+            finish(state, &subscription, task, REQUEUE);
         }
     }
 }

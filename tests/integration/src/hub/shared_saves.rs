@@ -1,7 +1,7 @@
 //! A consumer of many collections saves their cursors together, instead of blocking a worker for each.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -147,6 +147,38 @@ fn failed_save_stops_each_of_its_collections() {
         assert!(status.last_error.as_ref().unwrap().contains("injected"), "{status:?}");
     }
     assert_eq!(saved(&stalled.ingest, &stalled.collections), 0);
+}
+
+#[test]
+fn destructor_of_a_callback_does_not_delay_other_consumers() {
+    struct SlowDrop(Gate);
+    impl Drop for SlowDrop {
+        fn drop(&mut self) {
+            self.0.pass();
+        }
+    }
+    let ingest = IngestOptions::new().log(quiet_options()).ephemeral().unwrap();
+    let append = || ingest.submit_embedding("a", &OperationRecord::delete("a")).unwrap();
+    let destructor = Gate::default();
+    destructor.close();
+    // The callback stops its own consumer, so it is dropped by a worker.
+    let handle = Arc::new(Mutex::new(None::<Subscriptions>));
+    let first = ingest.subscribe_all(Start::cursor("first"), {
+        let (handle, slow) = (Arc::clone(&handle), SlowDrop(destructor.clone()));
+        move |_, _| {
+            let _ = &slow;
+            drop(handle.lock().unwrap().take());
+            Ok(())
+        }
+    });
+    *handle.lock().unwrap() = Some(first.unwrap());
+    append();
+    destructor.wait_until_blocked();
+
+    let second = ingest.subscribe_all(Start::cursor("second"), |_, _| Ok(())).unwrap();
+    let result = second.wait_for("a", append(), TIMEOUT / 4);
+    destructor.open();
+    result.unwrap();
 }
 
 /// The search for the record shortens the batches. With eight consumers, they also share what they read.
