@@ -147,7 +147,8 @@ pub(crate) struct Checkpoint {
     /// Cursors, attributes, purge points, forks and freed ranges.
     pub(crate) controls: Vec<Control>,
     pub(crate) producers: ProducerTable,
-    pub(crate) file_bytes: u64,
+    /// The whole file, of which the tables are slices.
+    file: Bytes,
 }
 
 impl Checkpoint {
@@ -184,10 +185,29 @@ impl Checkpoint {
             },
             controls,
             producers,
-            file_bytes: bytes.len() as u64,
+            file: bytes.clone(),
         };
         checkpoint.validate()?;
         Ok(checkpoint)
+    }
+
+    /// Returns the same as [`decode`](Self::decode), but does not decode the control records again if `file` is a copy
+    /// of this checkpoint.
+    pub(crate) fn reload(self, file: &Bytes) -> Result<Checkpoint, HeaderError> {
+        if *file != self.file {
+            return Checkpoint::decode(file);
+        }
+        let mut rest = file.slice(HEADER_BYTES..);
+        let segments = rest.split_to(self.segments.len());
+        let existing = StreamEntries(rest.split_to(self.streams.existing.0.len()));
+        let tombstones = StreamEntries(rest.split_to(self.streams.tombstones.0.len()));
+        let producers = ProducerTable(rest.split_off(rest.len() - self.producers.0.len()));
+        let streams = StreamTable { existing, tombstones };
+        Ok(Checkpoint { segments, streams, producers, file: file.clone(), ..self })
+    }
+
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.file.len() as u64
     }
 
     /// Checks the ranges and ordering that later arithmetic and binary searches rely on. A valid checksum
@@ -509,6 +529,34 @@ mod tests {
         assert_eq!(checkpoint.controls, [freed()]);
         assert_eq!(checkpoint.streams.tombstones.find(&StreamId([3; 16])).unwrap().next_log_offset, 2);
         assert!(Checkpoint::decode(&patched(sample(), 208, &[8; 16])).is_err(), "a stream with a tombstone");
+    }
+
+    #[test]
+    fn reload_releases_the_first_copy_and_decodes_any_other_file() {
+        let header = Checkpoint::decode(&Bytes::from(sample())).unwrap().header;
+        let state = StreamState { next_log_offset: 5, first_seq: 1, last_seq: 50 };
+        let id =
+            ProducerSequence { producer: ProducerId([7; 16]), sequence: 1, checksum: 2, input_position: 3 };
+        let producer =
+            ProducerEntry { id, stream: StreamId([1; 16]), first_seq: 50, first_log_offset: 4, count: 1 };
+        let mut contents = Contents {
+            streams: vec![(StreamId([1; 16]), state), (StreamId([8; 16]), state)],
+            tombstones: vec![(StreamId([3; 16]), state)],
+            controls: Vec::new(),
+        };
+        freed().encode_into(&mut contents.controls);
+        Control::Produced(producer).encode_into(&mut contents.controls);
+        let first = Bytes::from(encode(&header, &[1, 40], &contents));
+        let checkpoint = Checkpoint::decode(&first).unwrap();
+        let expected = format!("{checkpoint:?}");
+
+        let reloaded = checkpoint.reload(&Bytes::copy_from_slice(&first)).unwrap();
+        assert_eq!(format!("{reloaded:?}"), expected);
+        assert!(first.is_unique());
+
+        let mut damaged = first.to_vec();
+        damaged[HEADER_BYTES] ^= 1;
+        assert!(reloaded.reload(&Bytes::from(damaged)).is_err());
     }
 
     #[test]

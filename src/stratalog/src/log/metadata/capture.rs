@@ -4,13 +4,10 @@
 //! dozens of commits. The streams are therefore encoded a part at a time, and a commit that changes a stream in the
 //! meantime first keeps its original. The result is exactly the state at the start.
 
-use std::ops::Range;
-
 use crate::format::checkpoint::{Contents, StreamState};
 use crate::format::control::Control;
 use crate::ids::StreamId;
-use crate::log::metadata::control_state::{ControlState, Originals};
-use crate::log::metadata::purge_points::PurgePoints;
+use crate::log::metadata::control_state::ControlState;
 use crate::sync::OrderedRwLock;
 
 /// The approximate number of streams to encode under one lock.
@@ -18,58 +15,51 @@ const STREAMS_PER_PART: usize = 256;
 
 /// Like [`ControlState::encode`], but holds `lock` only briefly. Calls must not overlap.
 pub(super) fn encode(lock: &OrderedRwLock<ControlState>, streams: Vec<(StreamId, StreamState)>) -> Contents {
-    let mut capture = Capture::begin(&mut lock.write());
-    let mut next = Some(StreamId::NIL);
-    while let Some(first) = next {
-        next = capture.add_part(&lock.read(), first);
-    }
-    let originals = lock.write().take_originals();
-    capture.finish(originals, streams)
+    let mut capture = Capture::begin(lock, streams);
+    while capture.add_part() {}
+    capture.finish()
 }
 
-/// What has been copied of the state so far.
-struct Capture {
-    purged: PurgePoints,
+/// What has been encoded of the state so far.
+struct Capture<'a> {
+    lock: &'a OrderedRwLock<ControlState>,
+    contents: Contents,
+    /// The first stream of the next part, or `None` after the last part.
+    next: Option<StreamId>,
     ranges: Vec<Control>,
-    /// The encoded control records of streams, some of which may have changed since the start.
-    bytes: Vec<u8>,
-    /// The stream of each of those records, and its position in `bytes`.
-    records: Vec<(StreamId, Range<usize>)>,
 }
 
-impl Capture {
-    fn begin(state: &mut ControlState) -> Self {
+impl<'a> Capture<'a> {
+    fn begin(lock: &'a OrderedRwLock<ControlState>, streams: Vec<(StreamId, StreamState)>) -> Self {
+        let mut state = lock.write();
         state.keep_originals();
-        Capture {
-            // Purge points have no pointers to follow, so even many are quick to copy.
-            purged: state.purged.clone(),
-            ranges: state.range_controls().collect(),
-            bytes: Vec::new(),
-            records: Vec::new(),
-        }
-    }
-
-    /// Adds the part that starts at the stream `first`, and returns where the next part starts.
-    fn add_part(&mut self, state: &ControlState, first: StreamId) -> Option<StreamId> {
-        let last = state.part_end(first, STREAMS_PER_PART);
-        for control in state.stream_controls(first..=last) {
-            let start = self.bytes.len();
-            control.encode_into(&mut self.bytes);
-            self.records.push((control.stream(), start..self.bytes.len()));
-        }
-        last.successor()
-    }
-
-    fn finish(self, originals: Originals, streams: Vec<(StreamId, StreamState)>) -> Contents {
+        // Purge points have no pointers to follow, so even many are quick to copy.
+        let purged = state.purged.clone();
+        let ranges = state.range_controls().collect();
+        drop(state);
         // Deletions come first, because applying one removes its stream's cursors and attributes.
-        let mut contents = self.purged.encode(streams);
-        for (_, range) in self.records.into_iter().filter(|(stream, _)| !originals.contains_key(stream)) {
-            contents.controls.extend_from_slice(&self.bytes[range]);
+        Capture { lock, contents: purged.encode(streams), next: Some(StreamId::NIL), ranges }
+    }
+
+    /// Encodes the next part. Returns `false` if there is none.
+    fn add_part(&mut self) -> bool {
+        let Some(first) = self.next else { return false };
+        let state = self.lock.read();
+        let last = state.part_end(first, STREAMS_PER_PART);
+        for control in state.original_controls(first..=last) {
+            control.encode_into(&mut self.contents.controls);
         }
-        for control in originals.into_values().flatten().chain(self.ranges) {
-            control.encode_into(&mut contents.controls);
+        self.next = last.successor();
+        true
+    }
+
+    fn finish(mut self) -> Contents {
+        // There can be many originals, so they are freed after the lock has been released.
+        let _originals = self.lock.write().take_originals();
+        for control in self.ranges {
+            control.encode_into(&mut self.contents.controls);
         }
-        contents
+        self.contents
     }
 }
 
@@ -79,6 +69,7 @@ mod tests {
 
     use super::*;
     use crate::format::control::{Fork, Point};
+    use crate::log::lock_order;
 
     const STREAMS: usize = 4 * STREAMS_PER_PART;
 
@@ -111,20 +102,21 @@ mod tests {
     #[test]
     fn changes_between_the_parts_do_not_affect_the_result() {
         let mut random = Rng::with_seed(1);
-        let mut state = ControlState::default();
-        change(&mut state, &mut random, 10 * STREAMS);
+        let state = OrderedRwLock::new(lock_order::CONTROL_STATE, ControlState::default());
+        change(&mut state.write(), &mut random, 10 * STREAMS);
         for changes_per_part in [0, 1, 100, 10 * STREAMS] {
-            let expected = state.encode(Vec::new());
-            let mut capture = Capture::begin(&mut state);
-            let mut next = Some(StreamId::NIL);
+            let expected = state.read().encode(Vec::new());
+            let mut capture = Capture::begin(&state, Vec::new());
             let mut parts = 0;
-            while let Some(first) = next {
-                change(&mut state, &mut random, changes_per_part);
-                next = capture.add_part(&state, first);
+            loop {
+                change(&mut state.write(), &mut random, changes_per_part);
+                if !capture.add_part() {
+                    break;
+                }
                 parts += 1;
             }
             assert!(parts >= 3, "{parts}");
-            let captured = capture.finish(state.take_originals(), Vec::new()).controls;
+            let captured = capture.finish().controls;
 
             // The order of the records may differ, so this compares the states that they create.
             let mut decoded = ControlState::default();
