@@ -15,13 +15,6 @@ use crate::system::{FileSystem, LoopDevice, Mount, run, run_with};
 /// The maximum number of failing logs to describe in detail.
 const MAX_EXAMPLES: usize = 10;
 
-/// The result of checking one image.
-enum ImageResult {
-    Checked(Report),
-    /// The file system itself could not be recovered, so the log was not checked.
-    Unusable(anyhow::Error),
-}
-
 /// Stats over all checked images.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
@@ -30,8 +23,6 @@ pub(crate) struct Totals {
     pub(crate) lossy: usize,
     /// Images on which `check::verify` reports corruption.
     pub(crate) corrupt: usize,
-    /// Images whose file system could not be recovered.
-    pub(crate) unusable: usize,
     pub(crate) torn: usize,
     pub(crate) rewritten: usize,
     pub(crate) records: u64,
@@ -40,31 +31,22 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, name: &str, cut: &Cut, expected: &Expected, result: ImageResult) {
+    fn add(&mut self, name: &str, cut: &Cut, expected: &Expected, report: Report) {
         self.images += 1;
         self.acknowledged += expected.acknowledged.len();
-        match result {
-            ImageResult::Unusable(error) => {
-                self.unusable += 1;
-                self.examples.push(format!("image {name}, {cut:?}\n      {error:#}"));
-            }
-            ImageResult::Checked(report) => {
-                self.torn += usize::from(report.torn_tail);
-                self.rewritten += usize::from(report.rewritten > 0);
-                self.records += report.records;
-                self.lossy += usize::from(!report.violations.is_empty());
-                self.corrupt += usize::from(!report.corruption.is_empty());
-                if !report.passed() && self.examples.len() < MAX_EXAMPLES {
-                    let details = [report.violations, report.corruption].concat().join("\n      ");
-                    self.examples.push(format!("image {name}, {cut:?}\n      {details}"));
-                }
-            }
+        self.torn += usize::from(report.torn_tail);
+        self.rewritten += usize::from(report.rewritten > 0);
+        self.records += report.records;
+        self.lossy += usize::from(!report.violations.is_empty());
+        self.corrupt += usize::from(!report.corruption.is_empty());
+        if !report.passed() && self.examples.len() < MAX_EXAMPLES {
+            let details = [report.violations, report.corruption].concat().join("\n      ");
+            self.examples.push(format!("image {name}, {cut:?}\n      {details}"));
         }
     }
 
-    /// Returns whether every log passed and at most 1% of the images were unusable.
     pub(crate) fn passed(&self) -> bool {
-        self.lossy == 0 && self.corrupt == 0 && self.unusable * 100 <= self.images
+        self.lossy == 0 && self.corrupt == 0
     }
 }
 
@@ -101,11 +83,12 @@ impl ImageChecker {
             loop {
                 let Some((index, cut, image, expected)) = queue.lock().next() else { return Ok(()) };
                 let name = format!("{prefix}-{index}");
-                let result = self.check_image(job, index, &image, &expected)?;
-                if !matches!(&result, ImageResult::Checked(report) if report.passed()) {
+                let result = self.check_image(job, index, &image, &expected);
+                if !result.as_ref().is_ok_and(Report::passed) {
                     self.save(&name, &image, recording.messages(0..cut.event_index))?;
                 }
-                totals.lock().add(&name, cut, &expected, result);
+                let report = result.with_context(|| format!("failed to check image {name}, {cut:?}"))?;
+                totals.lock().add(&name, cut, &expected, report);
             }
         };
         std::thread::scope(|scope| {
@@ -115,13 +98,7 @@ impl ImageChecker {
     }
 
     /// Checks one image. `job` keeps the temporary files of concurrent checks apart.
-    fn check_image(
-        &self,
-        job: usize,
-        index: usize,
-        image: &Blocks,
-        expected: &Expected,
-    ) -> Result<ImageResult> {
+    fn check_image(&self, job: usize, index: usize, image: &Blocks, expected: &Expected) -> Result<Report> {
         let file = self.work_dir.join(format!("image-{job}"));
         image.write_to(&file).with_context(|| format!("failed to write {}", file.display()))?;
         let result = if self.fs == FileSystem::Ext4 && !index.is_multiple_of(self.mount_every.max(1)) {
@@ -130,7 +107,7 @@ impl ImageChecker {
             self.check_mounted(job, &file, expected)
         };
         std::fs::remove_file(&file)?;
-        result.with_context(|| format!("failed to check image {index}"))
+        result
     }
 
     /// Saves the image as it was before recovery, along with its history.
@@ -147,29 +124,25 @@ impl ImageChecker {
         image.write_to(&save.join(format!("{name}.image"))).context("failed to save the image")
     }
 
-    fn check_mounted(&self, job: usize, file: &Path, expected: &Expected) -> Result<ImageResult> {
+    fn check_mounted(&self, job: usize, file: &Path, expected: &Expected) -> Result<Report> {
         let disk = LoopDevice::attach(file)?;
         let options = if self.fs == FileSystem::Xfs { "nouuid" } else { "defaults" };
         let mount_point = self.work_dir.join(format!("image-{job}-mounted"));
-        match Mount::new(disk.path(), &mount_point, self.fs.name(), options) {
-            Ok(mounted) => check_log(&mounted.path().join("log"), expected).map(ImageResult::Checked),
-            Err(error) => Ok(ImageResult::Unusable(error)),
-        }
+        let mounted = Mount::new(disk.path(), &mount_point, self.fs.name(), options)?;
+        check_log(&mounted.path().join("log"), expected)
     }
 
     /// Replays the ext4 journal with `e2fsck` and extracts the files with `debugfs`.
-    fn check_extracted(&self, job: usize, file: &Path, expected: &Expected) -> Result<ImageResult> {
+    fn check_extracted(&self, job: usize, file: &Path, expected: &Expected) -> Result<Report> {
         let arguments = ["-y", "-E", "journal_only"].map(OsStr::new);
         // Exit status 1 means that errors were corrected.
-        if let Err(error) = run_with("e2fsck", arguments.into_iter().chain([file.as_os_str()]), &[0, 1]) {
-            return Ok(ImageResult::Unusable(error));
-        }
+        run_with("e2fsck", arguments.into_iter().chain([file.as_os_str()]), &[0, 1])?;
         let output_dir = self.work_dir.join(format!("image-{job}-files"));
         std::fs::create_dir_all(&output_dir)?;
         let request = format!("rdump / {}", output_dir.display());
         run("debugfs", [OsStr::new("-R"), OsStr::new(&request), file.as_os_str()])?;
         let report = check_log(&output_dir.join("log"), expected);
         std::fs::remove_dir_all(&output_dir)?;
-        report.map(ImageResult::Checked)
+        report
     }
 }

@@ -5,9 +5,12 @@ use byteorder::{ByteOrder, LittleEndian};
 use serde::{Deserialize, Serialize};
 use stratalog::Batch;
 
+use crate::blocks::SECTOR_SIZE;
 use crate::derive_rng;
 
 const HEADER_LEN: usize = 24;
+/// Recurs throughout each payload, so that the disk can tell file contents from the file system's metadata.
+const MARK: &[u8] = b"\xffrecord\xfe";
 
 /// Identifies a batch by its producer and that producer's sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -45,7 +48,17 @@ fn record(id: RecordId) -> Vec<u8> {
     LittleEndian::write_u64_into(&[producer, number], &mut record[..16]);
     LittleEndian::write_u32_into(&[id.index, id.count], &mut record[16..HEADER_LEN]);
     rng.fill(&mut record[HEADER_LEN..]);
+    for part in record[HEADER_LEN..].chunks_mut(SECTOR_SIZE) {
+        if let Some(start) = part.get_mut(..MARK.len()) {
+            start.copy_from_slice(MARK);
+        }
+    }
     record
+}
+
+/// Returns whether `bytes` include part of a payload. It can miss a part that is not longer than a sector.
+pub(crate) fn occurs_in(bytes: &[u8]) -> bool {
+    bytes.windows(MARK.len()).any(|window| window == MARK)
 }
 
 /// Decodes the ID of a record and checks that the whole payload matches it.
@@ -64,8 +77,15 @@ pub(crate) fn decode(payload: &[u8]) -> Result<RecordId> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+    use crate::blocks::BLOCK_SIZE;
+
+    /// Returns a payload of more than two blocks.
+    pub(crate) fn long_payload() -> Vec<u8> {
+        let id = |number| RecordId { batch: BatchId { producer: 1, number }, index: 0, count: 1 };
+        (0..).map(|number| record(id(number))).find(|payload| payload.len() > 2 * BLOCK_SIZE).unwrap()
+    }
 
     #[test]
     fn decode_detects_corruption() {
@@ -75,5 +95,12 @@ mod tests {
         *bytes.last_mut().unwrap() ^= 1;
         assert!(decode(&bytes).is_err());
         assert!(decode(b"short").is_err());
+    }
+
+    #[test]
+    fn any_block_of_a_payload_is_recognized() {
+        let payload = long_payload();
+        assert!(payload.windows(BLOCK_SIZE).step_by(61).all(occurs_in));
+        assert!(!occurs_in(&[0; BLOCK_SIZE]));
     }
 }

@@ -92,12 +92,12 @@ pub(crate) fn run(options: &PowerCuts, work_dir: &Path) -> Result<bool> {
 
 fn print_summary(options: &PowerCuts, totals: &Totals, elapsed: Duration, check_time: Duration) {
     totals.examples.iter().for_each(|example| println!("  {example}"));
-    let Totals { images, lossy, corrupt, unusable, torn, rewritten, records, acknowledged, .. } = totals;
+    let Totals { images, lossy, corrupt, torn, rewritten, records, acknowledged, .. } = totals;
     println!(
-        "power-cuts {} {:?}{} seed {}: {images} images, {lossy} with losses, {corrupt} corrupt, \
-         {unusable} with an unrecoverable file system; {torn} with a torn tail, \
-         {rewritten} with rewritten records; {acknowledged} acknowledged batches checked, \
-         {records} records read; {:.1} images/s, {:.0} s",
+        "power-cuts {} {:?}{} seed {}: {images} images, {lossy} with losses, {corrupt} corrupt; \
+         {torn} with a torn tail, {rewritten} with rewritten records; \
+         {acknowledged} acknowledged batches checked, {records} records read; \
+         {:.1} images/s, {:.0} s",
         options.fs.name(),
         options.mode,
         if options.without_sync { " without sync" } else { "" },

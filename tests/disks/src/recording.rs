@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::blocks::{BLOCK_SIZE, Blocks, SECTOR_SIZE};
-use crate::derive_rng;
 use crate::history::Message;
+use crate::{derive_rng, payload};
 
 #[derive(Debug, Clone)]
 pub(crate) enum Event {
@@ -26,7 +26,7 @@ pub(crate) enum Survives {
     All,
     /// Each block survives with probability 1/2.
     Blocks,
-    /// Each sector survives with probability 1/2.
+    /// Like `Blocks`, but in a block that holds records, each sector survives with probability 1/2.
     Sectors,
 }
 
@@ -148,24 +148,28 @@ pub(crate) fn apply_partial_write(
     survives: Survives,
     rng: &mut fastrand::Rng,
 ) {
-    let unit = match survives {
+    let tears = match survives {
         Survives::None => return,
         Survives::All => return image.write(position, bytes),
-        Survives::Blocks => BLOCK_SIZE,
-        Survives::Sectors => SECTOR_SIZE,
+        Survives::Blocks => false,
+        Survives::Sectors => true,
     };
-    let mut offset = position;
-    let mut rest = bytes;
-    while !rest.is_empty() {
-        // The ext4 superblock spans two sectors under one checksum, and ext4 cannot recover if it is torn.
-        let unit = if offset < BLOCK_SIZE as u64 { BLOCK_SIZE } else { unit };
-        let (chunk, tail) = rest.split_at(rest.len().min(unit - offset as usize % unit));
-        if rng.bool() {
-            image.write(offset, chunk);
+    for (position, block) in split(position, bytes, BLOCK_SIZE) {
+        // A block without records may be metadata. If that is torn, ext4 and XFS can become unmountable.
+        let unit = if tears && payload::occurs_in(block) { SECTOR_SIZE } else { BLOCK_SIZE };
+        for (position, part) in split(position, block, unit) {
+            if rng.bool() {
+                image.write(position, part);
+            }
         }
-        offset += chunk.len() as u64;
-        rest = tail;
     }
+}
+
+/// Splits a write at the disk's multiples of `unit`, and returns each part with its position.
+fn split(position: u64, bytes: &[u8], unit: usize) -> impl Iterator<Item = (u64, &[u8])> {
+    let (first, rest) = bytes.split_at(bytes.len().min(unit - position as usize % unit));
+    let positions = (position + first.len() as u64..).step_by(unit);
+    std::iter::once((position, first)).chain(positions.zip(rest.chunks(unit)))
 }
 
 #[cfg(test)]
@@ -207,9 +211,25 @@ mod tests {
             assert!(image.chunks(BLOCK_SIZE).all(|block| block.iter().all(|byte| *byte == block[0])));
         }
         assert!(images.iter().any(|image| image[0] == 1 && image[4096] == 2 && image[8192] == 0));
-        assert!((0..32).any(|seed| {
-            let image = after(Survives::Sectors, seed).read(4096, 4096);
-            image[0] != image[512]
-        }));
+    }
+
+    #[test]
+    fn only_blocks_with_records_are_torn() {
+        let records = &payload::tests::long_payload()[..BLOCK_SIZE];
+        // The write starts within a block, as those of the XFS journal do.
+        let parts = [&[1; BLOCK_SIZE - SECTOR_SIZE], records, &[2; BLOCK_SIZE]];
+        let mut torn = [false; 3];
+        for seed in 0..32 {
+            let mut image = Blocks::new(1 << 20);
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let mut position = (BLOCK_SIZE + SECTOR_SIZE) as u64;
+            apply_partial_write(&mut image, position, &parts.concat(), Survives::Sectors, &mut rng);
+            for (part, torn) in parts.iter().zip(&mut torn) {
+                let found = image.read(position, part.len());
+                *torn |= found != *part && found.iter().any(|byte| *byte != 0);
+                position += part.len() as u64;
+            }
+        }
+        assert_eq!(torn, [false, true, false]);
     }
 }
