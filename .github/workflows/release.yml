@@ -107,8 +107,12 @@ jobs:
         timeout-minutes: 5
         run: |
           docker run --rm --entrypoint stratalog "$IMAGE" demo
-          docker run --detach --name log "$IMAGE"
-          until docker exec log stratalog stat --log http://127.0.0.1:50051; do sleep 1; done
+          docker run --rm --volume log:/data "$IMAGE" create --log /data/log
+          if docker run --rm --volume log:/data "$IMAGE" --print-config; then exit 1; fi
+          openssl rand -hex 32 > token
+          docker run --detach --name log --volume log:/data --volume "$PWD/token:/token:ro" \
+            --env STRATALOG_TOKEN_FILE=/token "$IMAGE"
+          until docker exec log stratalog stat --log http://127.0.0.1:50051 --token-file /token; do sleep 1; done
       - run: docker save -o ${{ matrix.arch }}.tar "$IMAGE"
       - uses: actions/upload-artifact@v4
         with:

@@ -152,7 +152,8 @@ impl Run {
                 let cursor = log.stream(stream).cursor(CURSOR);
                 // A cursor that has been rolled back must be opened first.
                 if cursor.get().is_some() {
-                    drop(cursor.open());
+                    allowed.extend(log.stream(stream).purge_point().map(|point| Some(point.seq_id)));
+                    drop(cursor.skip_deletion());
                 }
                 cursor.advance(to).map(|cursor| Some(cursor.seq_id))
             }
@@ -170,10 +171,11 @@ impl Run {
         let bound = match fraction % 8 {
             0 => {
                 let allowed = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
-                match log.stream(stream).delete() {
-                    Ok(()) => *allowed = BTreeSet::from([None]),
-                    Err(_) => drop(allowed.insert(None)),
+                // The model checker covers whether a cursor waits at the deletion or is removed.
+                if log.stream(stream).delete().is_ok() {
+                    allowed.clear();
                 }
+                allowed.extend([None, Some(SeqId(0))]);
                 log.committed()
             }
             1 => {
@@ -293,12 +295,8 @@ impl Run {
                 allowed.contains(&position),
                 "cursor of {stream}: expected one of {allowed:?}, found {position:?}"
             );
-            let purged = log.stream(*stream).purge_point().map(|target| target.seq_id).unwrap_or_default();
-            assert!(
-                position.is_none_or(|position| purged <= position),
-                "purged up to {purged}, beyond the cursor"
-            );
         }
+        assert_eq!(log.admin().overrun_cursors(), [], "a purge has passed a cursor");
         let has_records = log.committed() > SeqId(0);
         log.close().unwrap();
         if has_records {

@@ -102,8 +102,8 @@ impl Model {
                 .iter()
                 .any(|(_, state)| state.cursors.get(&cursor.stream) == Some(&cursor.seq_id));
             assert!(valid || cursor.seq_id == purged, "{cursor:?} was never at this position");
-            assert!(purged <= cursor.seq_id, "{cursor:?} is behind the purge point {purged}");
         }
+        assert_eq!(log.admin().overrun_cursors(), [], "a purge has passed a cursor");
         for n in 0..8 {
             let stream = StreamId::from_u128(n);
             let purged = log.stream(stream).purge_point().map_or(SeqId(0), |purged| purged.seq_id);
@@ -219,12 +219,16 @@ impl Model {
             }
             12 => {
                 log.stream(stream).delete().unwrap();
-                self.state.cursors.remove(&stream);
+                // The model checker covers whether a cursor waits at the deletion or is removed.
+                let had_cursor = self.state.cursors.remove(&stream).is_some();
+                if had_cursor && log.stream(stream).cursor(CURSOR).get().is_some() {
+                    self.state.cursors.insert(stream, SeqId(0));
+                }
                 self.record_purge(stream, log.committed());
             }
             13 => {
                 if let Ok(point) = log.stream(stream).purge(target) {
-                    assert!(self.state.cursors.get(&stream).is_none_or(|cursor| point.seq_id <= *cursor));
+                    assert_eq!(log.admin().overrun_cursors(), [], "a purge has passed a cursor");
                     self.record_purge(stream, point.seq_id);
                 }
             }

@@ -16,6 +16,8 @@ spec:
       image: registry.example.com/stratalogd:0.1.0
       # The image has no `sleep`, so an idle service on a scratch log keeps the pod running.
       args: [--dir, /scratch/log, --listen, "127.0.0.1:50051"]
+      env:
+        - { name: STRATALOG_CREATE_LOG, value: "true" }
       volumeMounts:
         - { name: data, mountPath: /data }
         - { name: scratch, mountPath: /scratch }

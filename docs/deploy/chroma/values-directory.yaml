@@ -18,10 +18,9 @@ rustLogService:
   otherEnvConfig: |
     - name: STRATALOG_DIRECTORY
       value: /data/log
-    # Fail if the volume is missing, instead of starting an empty log.
-    - name: STRATALOG_CREATE_LOG
-      value: "false"
-    # Chroma's API, without authentication. The chart fixes this port.
+    # Chroma's API has no authentication, so network-policy.yaml must restrict it. The chart fixes its port.
+    - name: STRATALOG_ALLOW_ANONYMOUS
+      value: "true"
     - name: STRATALOG_CHROMA_LISTEN
       value: 0.0.0.0:50051
     # Chroma's system database, in the same namespace. Chroma's API is not served without it.

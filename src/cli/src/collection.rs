@@ -14,9 +14,11 @@ use crate::output;
 /// The collection for records that do not specify one.
 pub(crate) const DEFAULT: &str = "default";
 
-/// Formats a collection for arguments and records: as its name or else its UUID, which Rust and Python accept too.
+/// Formats a collection for arguments and records: as its name or else its UUID.
 pub(crate) fn spell(collection: &StreamName) -> String {
-    collection.name().map_or_else(|| collection.id().to_string(), escape)
+    // A stored name that is a hyphenated UUID would be read back as another collection's ID.
+    let name = collection.name().filter(|name| StreamName::spelled_id(name).is_none());
+    name.map_or_else(|| collection.id().to_string(), escape)
 }
 
 fn escape(name: &str) -> String {
@@ -27,6 +29,10 @@ fn escape(name: &str) -> String {
 pub(crate) fn resembles_id(name: &str) -> bool {
     name.trim_start_matches("name:").starts_with("id:")
 }
+
+/// What to do about a cursor that a deletion blocks.
+pub(crate) const SKIP_HELP: &str = "erase the deleted records from the consumer's store or output, and then run `cursors` with \
+                                    --advance NAME --to 0 --skip-deletion";
 
 /// Display names for the collections in a log.
 #[derive(Debug)]
@@ -55,10 +61,7 @@ impl Names {
 
     /// Returns the [spelling](spell) of a stream.
     pub(crate) fn get(&self, stream: StreamId) -> String {
-        let name = self.0.get(&stream).and_then(Option::as_deref);
-        // A stored name that is a hyphenated UUID would be read back as another collection's ID.
-        let name = name.filter(|name| !(name.contains('-') && name.parse::<StreamId>().is_ok()));
-        name.map_or_else(|| spell(&stream.into()), escape)
+        spell(&StreamName::stored(stream, self.0.get(&stream).cloned().flatten()))
     }
 }
 
@@ -104,10 +107,9 @@ pub(crate) fn check_not_chromas(log: &Ingest, name: &StreamName, cursor: &str) -
     Err(Error::Invalid(message.to_owned()))
 }
 
-/// Returns whether the consumer of a log-wide cursor has yet to learn that the cursor's collection was deleted.
+/// Returns whether the cursor's consumer has yet to learn that its collection was deleted.
 pub(crate) fn is_at_deletion(log: &Ingest, cursor: &Cursor) -> stratalog::Result<bool> {
-    Ok(log.collection(cursor.stream).stats()?.is_deleted_at(cursor.log_offset)
-        && log.collection(StreamId::ALL).cursor(&cursor.name).get()?.is_some())
+    Ok(!log.admin().waiting_deletions(std::slice::from_ref(cursor), &[])?.is_empty())
 }
 
 /// Returns the refusal to move or remove a cursor that [is at a deletion](is_at_deletion).

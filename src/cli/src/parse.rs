@@ -36,6 +36,9 @@ pub(crate) enum ParseError {
 
 /// Parses a collection. This reverses [`spell`](crate::collection::spell).
 pub(crate) fn collection(text: &str) -> Result<StreamName, ParseError> {
+    if let Some(id) = StreamName::spelled_id(text) {
+        return Ok(id.into());
+    }
     if let Some(id) = text.strip_prefix("id:") {
         return id.parse::<StreamId>().map(Into::into).map_err(|_| ParseError::Id);
     }

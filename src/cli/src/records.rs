@@ -220,6 +220,12 @@ impl<'a> RecordPrinter<'a> {
         })
     }
 
+    /// Sets whether the caller waits at the end, and so receives what a recovery reveals later.
+    pub(crate) fn following(mut self, follows: bool) -> Self {
+        self.reader.follows = follows;
+        self
+    }
+
     /// Sets the records that [`check_complete`](Self::check_complete) requires.
     pub(crate) fn expecting(self, coverage: Option<Coverage>) -> Self {
         RecordPrinter { coverage, ..self }

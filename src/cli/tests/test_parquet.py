@@ -382,3 +382,13 @@ def test_export_cannot_damage_a_log_or_widen_permissions():
     run("export log -o out.parquet --force")
     assert Path("out.parquet").stat().st_mode & 0o777 == 0o600
     assert pq.read_metadata("out.parquet").num_rows == 1
+
+
+def test_new_export_is_private_and_a_replaced_one_keeps_its_mode():
+    ingest({"id": ["a"]})
+    output = Path("out.parquet")
+    run(f"export log --output {output}")
+    assert output.stat().st_mode & 0o777 == 0o600
+    output.chmod(0o640)
+    run(f"export log --output {output} --force")
+    assert output.stat().st_mode & 0o777 == 0o640

@@ -23,6 +23,7 @@ mod commit;
 mod connection;
 mod cursors;
 mod database;
+mod delete;
 mod failure;
 mod open;
 mod options;
@@ -41,6 +42,7 @@ mod status;
 mod store;
 mod timeline;
 mod tls;
+mod upgrade;
 mod vacuum;
 mod version;
 mod watch;
@@ -82,5 +84,18 @@ impl PostgresOptions {
     pub fn connect(&self, address: &str) -> Result<Ingest> {
         self.validate()?;
         backend::connect(address, self)
+    }
+
+    /// Upgrades the log at `address` to this release's version of the schema, as `stratalogd upgrade` does. A log that has that
+    /// version already is left unchanged.
+    ///
+    /// Stop the clients of the earlier release first, because they can neither write nor connect afterwards.
+    ///
+    /// # Errors
+    /// Returns the errors of [`connect`](Self::connect), and [`NoLog`](stratalog::Error::NoLog) if there is no log. Returns
+    /// [`Invalid`](stratalog::Error::Invalid), and changes nothing, if no release has created the log's definitions.
+    pub fn upgrade(&self, address: &str) -> Result<()> {
+        self.validate()?;
+        upgrade::upgrade(address, self)
     }
 }

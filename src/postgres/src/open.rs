@@ -25,9 +25,7 @@ pub(crate) const STANDBYS: &str = "
 pub(crate) async fn open(database: &Database, create: bool, timeout: Duration) -> Result<Uuid> {
     let config = &database.pool.config;
     let deadline = Instant::now() + timeout;
-    if !config.allow_single_node {
-        wait_for_standby(database, deadline).await?;
-    }
+    wait_for_standby(database, deadline).await?;
     let log_id = match read_log_id(database, deadline).await? {
         Some(log_id) => log_id,
         None if create => {
@@ -52,11 +50,10 @@ pub(crate) async fn open(database: &Database, create: bool, timeout: Duration) -
     Ok(log_id)
 }
 
-/// Verifies the log's version and returns its ID, or `None` if the database holds no log.
-async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uuid>> {
+/// Returns the version of the log's schema, or `None` if the database holds no log.
+pub(crate) async fn read_version(database: &Database, deadline: Instant) -> Result<Option<i32>> {
     let address = database.address();
     let schema = &database.pool.config.schema;
-    let query = |sql| async move { database.call(&Query::read(sql, params![]), deadline).await };
     let rows = database.call(&Query::read(schema::INSPECT, params![schema.clone()]), deadline).await?.rows;
     match rows.first().map(|row| (row.get("is_usable"), row.get("has_log"))) {
         Some((false, _)) => {
@@ -65,11 +62,18 @@ async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uu
         Some((true, true)) => {}
         _ => return Ok(None),
     }
-    let version: i32 = get(query(STORED_VERSION).await?.row()?, "version")?;
+    get(database.call(&Query::read(STORED_VERSION, params![]), deadline).await?.row()?, "version").map(Some)
+}
+
+/// Verifies the log's version and returns its ID, or `None` if the database holds no log.
+async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uuid>> {
+    let address = database.address();
+    let schema = &database.pool.config.schema;
+    let Some(version) = read_version(database, deadline).await? else { return Ok(None) };
     if version < VERSION {
         return Err(invalid(format!(
-            "{address}: the log has schema version {version}, but this process supports only version \
-             {VERSION}; use the version of stratalog that created it"
+            "{address}: the log has schema version {version}, but this process needs version {VERSION}; stop its \
+             clients, and run `stratalogd upgrade --log URL` with the log's address"
         )));
     } else if version > VERSION {
         return Err(stratalog::Error::UnsupportedVersion {
@@ -78,11 +82,14 @@ async fn read_log_id(database: &Database, deadline: Instant) -> Result<Option<Uu
             supported: VERSION as u32,
         });
     }
-    get(query(LOG_ID).await?.row()?, "log_id").map(Some)
+    get(database.call(&Query::read(LOG_ID, params![]), deadline).await?.row()?, "log_id").map(Some)
 }
 
-/// Waits for a standby to connect, since there may be none during a failover.
-async fn wait_for_standby(database: &Database, deadline: Instant) -> Result<()> {
+/// Waits for a standby to connect if one is required, since there may be none during a failover.
+pub(crate) async fn wait_for_standby(database: &Database, deadline: Instant) -> Result<()> {
+    if database.pool.config.allow_single_node {
+        return Ok(());
+    }
     let query = Query::read(STANDBYS, Vec::new());
     let mut response = database.call(&query, deadline).await?;
     while response.scalar()? == 0 {

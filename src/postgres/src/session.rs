@@ -257,8 +257,11 @@ impl Session {
 
     /// Runs a query in its own transaction. The server rolls back a write that fails `check`.
     pub(crate) async fn execute(&mut self, query: &Query, check: &CommitCheck) -> Result<Vec<Row>, Failure> {
-        let is_select = query.sql.trim_start().starts_with("select");
-        if self.own_process.is_some() && self.config.log_id.get().is_some() && (is_select || !query.writes) {
+        let is_one_select = query.sql.trim_start().starts_with("select") && query.lock.is_none();
+        if self.own_process.is_some()
+            && self.config.log_id.get().is_some()
+            && (is_one_select || !query.writes)
+        {
             let result = self.execute_prepared(query, check).await;
             // The request is not at fault if the log has been dropped or replaced.
             if let Err(
@@ -418,9 +421,13 @@ impl Session {
         let sql = format!("select {}", check.sql(1));
         let params = check.params(self.server_time(check.deadline));
         let params: Vec<_> = params.iter().map(Param::typed).collect();
-        let (rows, checked, commit, identity, end) = tokio::join!(
+        let call = async |query: Option<&Query>| {
+            if let Some(query) = query { self.call(query).await } else { Ok(Vec::new()) }
+        };
+        let (locked, rows, checked, commit, identity, end) = tokio::join!(
             biased;
-            async { if let Some(query) = query { self.call(query).await } else { Ok(Vec::new()) } },
+            call(query.and_then(|query| query.lock.as_deref())),
+            call(query),
             self.connection.client.query_typed(&sql, &params),
             // The chained transaction keeps a pooler from switching processes before the identity query. If
             // an earlier statement has failed, this is a rollback.
@@ -431,7 +438,7 @@ impl Session {
         if end.is_ok() {
             self.busy_process.set(None);
         }
-        let rows = rows?;
+        let rows = locked.and(rows)?;
         checked.map_err(|error| check.failure(error))?;
         commit.map_err(Failure::during_commit)?;
         self.check_commit(identity)?;

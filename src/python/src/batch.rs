@@ -7,10 +7,13 @@ use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
+use pyo3::types::PyString;
 use stratalog::Error;
 use stratalog::ingest::{EmbeddingRef, EncodeError, Metadata, OperationRef};
 
 use crate::errors::{exception, new_exception, unexpected_value};
+use crate::log::Log;
+use crate::room::Room;
 use crate::{metadata, record};
 
 /// Encoded records that are committed atomically.
@@ -19,48 +22,67 @@ pub(crate) struct Batch(pub(crate) Arc<stratalog::Batch>);
 
 #[pymethods]
 impl Batch {
-    /// Builds a batch from raw payloads.
+    /// Builds a batch for `log` from raw payloads.
     #[staticmethod]
-    fn from_bytes(payloads: Vec<PyBackedBytes>) -> Batch {
+    fn from_bytes(log: &Log, payloads: &Bound<'_, PyAny>) -> PyResult<Batch> {
         let mut batch = stratalog::Batch::new();
-        payloads.iter().for_each(|payload| batch.push(payload));
-        Batch(batch.into())
-    }
-
-    /// Builds a batch from `OperationRecord` dicts and `LogRecord`s.
-    #[staticmethod]
-    fn from_dicts(py: Python<'_>, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
-        let mut batch = stratalog::Batch::new();
-        for (index, item) in records.try_iter()?.enumerate() {
-            let item = item?;
-            if let Ok(stored) = item.cast::<record::LogRecord>() {
-                batch.push(stored.get().0.record.payload());
-                continue;
-            }
-            let record = record::from_dict(&item).map_err(|error| with_record_index(py, index, error))?;
-            push(&mut batch, index, &OperationRef::from(&record))?;
-        }
+        log.room()?.for_each(payloads, |room, _, payload| {
+            room.take(payload.len().unwrap_or(0), 1)?;
+            batch.push(&payload.extract::<PyBackedBytes>()?);
+            room.settle(&batch)
+        })?;
         Ok(Batch(batch.into()))
     }
 
-    /// Builds a batch from columns.
+    /// Builds a batch for `log` from `OperationRecord` dicts and `LogRecord`s.
+    #[staticmethod]
+    fn from_dicts(py: Python<'_>, log: &Log, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
+        let mut batch = stratalog::Batch::new();
+        log.room()?.for_each(records, |room, index, item| {
+            if let Ok(stored) = item.cast::<record::LogRecord>() {
+                batch.push(stored.get().0.record.payload());
+            } else {
+                let record = record::from_dict(&item, room).map_err(|error| room.blame(py, index, error))?;
+                push(&mut batch, index, &OperationRef::from(&record))?;
+            }
+            room.settle(&batch)
+        })?;
+        Ok(Batch(batch.into()))
+    }
+
+    /// Raises an exception unless an `OperationRecord` dict can be encoded.
+    #[staticmethod]
+    fn check(record: &Bound<'_, PyAny>) -> PyResult<()> {
+        let record = record::from_dict(record, &mut Room::unlimited())?;
+        push(&mut stratalog::Batch::new(), 0, &OperationRef::from(&record))
+    }
+
+    /// Builds a batch for `log` from columns, which are iterables.
     ///
     /// `embeddings` is a matrix in native byte order, which is read without copying, and the ascending
-    /// indices of the rows that have no embedding.
+    /// indices of the records that have no row in it.
     #[staticmethod]
     fn from_columns(
-        py: Python<'_>,
+        log: &Log,
         operation: &Bound<'_, PyAny>,
-        ids: Vec<PyBackedStr>,
+        ids: &Bound<'_, PyAny>,
         embeddings: Option<(PyBuffer<f32>, Vec<usize>)>,
-        documents: Option<Vec<Option<PyBackedStr>>>,
-        uris: Option<Vec<Option<PyBackedStr>>>,
-        metadatas: Option<Vec<Bound<'_, PyAny>>>,
+        documents: Option<&Bound<'_, PyAny>>,
+        uris: Option<&Bound<'_, PyAny>>,
+        metadatas: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Batch> {
+        let py = ids.py();
+        let room = &mut log.room()?;
         let operation = record::operation(operation)?;
+        let ids: Vec<_> = strings("ids", ids, false, room)?.into_iter().flatten().collect();
         let (embeddings, missing) = embeddings.unzip();
         let missing = missing.unwrap_or_default();
-        let matrix = embeddings.as_ref().map(|array| Matrix::new(array, ids.len())).transpose()?;
+        let matrix =
+            embeddings.as_ref().map(|array| Matrix::new(array, ids.len(), missing.len())).transpose()?;
+        room.take(matrix.as_ref().map_or(0, |matrix| matrix.values.len()), size_of::<f32>())?;
+        let documents = documents.map(|column| strings("documents", column, true, room)).transpose()?;
+        let uris = uris.map(|column| strings("uris", column, true, room)).transpose()?;
+        let metadatas = metadatas.map(|column| dicts(column, room)).transpose()?;
         let check_len = |column: &str, len: Option<usize>| match len {
             Some(len) if len != ids.len() => {
                 Err(unexpected_value(column, &format!("{} items (one per ID)", ids.len()), len))
@@ -70,31 +92,55 @@ impl Batch {
         check_len("documents", documents.as_ref().map(Vec::len))?;
         check_len("uris", uris.as_ref().map(Vec::len))?;
         check_len("metadatas", metadatas.as_ref().map(Vec::len))?;
-        let metadatas: Vec<Option<Metadata>> = metadatas
-            .iter()
-            .flatten()
-            .enumerate()
-            .map(|(index, dict)| {
-                metadata::from_dict(dict).map_err(|error| with_record_index(py, index, error))
-            })
-            .collect::<PyResult<_>>()?;
         py.detach(|| {
             let mut batch = stratalog::Batch::new();
             for (index, id) in ids.iter().enumerate() {
                 let mut record = OperationRef::new(operation, id);
                 if let Some(matrix) = &matrix
-                    && missing.binary_search(&index).is_err()
+                    && let Err(missing_before) = missing.binary_search(&index)
                 {
-                    record = record.embedding(EmbeddingRef::F32(matrix.row(index)));
+                    record = record.embedding(EmbeddingRef::F32(matrix.row(index - missing_before)));
                 }
                 record.document = string_at(&documents, index);
                 record.uri = string_at(&uris, index);
-                record.metadata = metadatas.get(index).and_then(Option::as_ref);
+                record.metadata = metadatas.as_ref().and_then(|column| column.get(index)?.as_ref());
                 push(&mut batch, index, &record)?;
             }
             Ok(Batch(batch.into()))
         })
     }
+}
+
+/// Reads a column of strings without copying them.
+fn strings(
+    name: &str,
+    column: &Bound<'_, PyAny>,
+    is_nullable: bool,
+    room: &mut Room,
+) -> PyResult<Vec<Option<PyBackedStr>>> {
+    let mut texts = Vec::new();
+    room.for_each(column, |room, index, item| {
+        if is_nullable && item.is_none() {
+            texts.push(None);
+        } else if item.is_instance_of::<PyString>() {
+            room.take(item.len()?, 1)?;
+            texts.push(Some(item.extract()?));
+        } else {
+            return Err(unexpected_value(&format!("{name}[{index}]"), "str", item.get_type()));
+        }
+        Ok(())
+    })?;
+    Ok(texts)
+}
+
+fn dicts(column: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<Vec<Option<Metadata>>> {
+    let mut metadatas = Vec::new();
+    room.for_each(column, |room, index, dict| {
+        metadatas
+            .push(metadata::from_dict(&dict, room).map_err(|error| room.blame(dict.py(), index, error))?);
+        Ok(())
+    })?;
+    Ok(metadatas)
 }
 
 pub(crate) fn push(batch: &mut stratalog::Batch, index: usize, record: &OperationRef<'_>) -> PyResult<()> {
@@ -127,12 +173,16 @@ struct Matrix<'a> {
 }
 
 impl<'a> Matrix<'a> {
-    fn new(array: &'a PyBuffer<f32>, rows: usize) -> PyResult<Self> {
+    fn new(array: &'a PyBuffer<f32>, rows: usize, missing_rows: usize) -> PyResult<Self> {
         let &[height, width] = array.shape() else {
             return Err(unexpected_value("embeddings", "2 dimensions", array.dimensions()));
         };
-        if height != rows {
-            return Err(unexpected_value("embeddings", &format!("{rows} rows (one per ID)"), height));
+        if height + missing_rows != rows {
+            return Err(unexpected_value(
+                "embeddings",
+                &format!("{rows} rows (one per ID)"),
+                height + missing_rows,
+            ));
         }
         let memory = array
             .as_slice_ptr()

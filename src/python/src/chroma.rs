@@ -37,13 +37,14 @@ impl ChromaCodec {
     }
 
     /// Encodes Chroma `OperationRecord`s as a batch.
-    fn batch(&self, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
+    fn batch(&self, log: &crate::log::Log, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
         let mut batch = stratalog::Batch::new();
-        for (index, item) in records.try_iter()?.enumerate() {
-            let record = record::from_dict(&item?).and_then(extract_text_fields);
-            let record = record.map_err(|error| batch::with_record_index(records.py(), index, error))?;
+        log.room()?.for_each(records, |room, index, item| {
+            let record = record::from_dict(&item, room).and_then(extract_text_fields);
+            let record = record.map_err(|error| room.blame(records.py(), index, error))?;
             batch::push(&mut batch, index, &OperationRef::from(&record))?;
-        }
+            room.settle(&batch)
+        })?;
         Ok(Batch(batch.into()))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Before version 3.14, Python calls `pthread_exit` in any thread that needs the GIL during finalization, and
 //! unwinding through Rust frames aborts the process. Any bytecode can release the GIL, so this crate runs
-//! Python code only through [`call`], and the package turns iterables into lists before passing them in.
+//! Python code only through [`call`] and [`iterate`].
 #![allow(unsafe_code, reason = "PyO3 omits these functions or declares them as non-unwinding")]
 
 use std::ffi::c_ulong;
@@ -16,6 +16,8 @@ use pyo3::types::PyTuple;
 
 unsafe extern "C-unwind" {
     fn PyObject_CallObject(function: *mut PyObject, args: *mut PyObject) -> *mut PyObject;
+    fn PyObject_GetIter(iterable: *mut PyObject) -> *mut PyObject;
+    fn PyIter_Next(iterator: *mut PyObject) -> *mut PyObject;
     safe fn PyThread_get_thread_ident() -> c_ulong;
 }
 
@@ -60,12 +62,32 @@ pub(crate) fn call<'py>(
     args: impl IntoPyObject<'py, Output = Bound<'py, PyTuple>>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let args = args.into_pyobject(function.py()).map_err(Into::<PyErr>::into)?;
-    let guard = ParkOnUnwind;
     // SAFETY: The GIL is held, both objects are alive, and `args` is a tuple.
-    let result = unsafe { PyObject_CallObject(function.as_ptr(), args.as_ptr()) };
-    mem::forget(guard);
+    let result = guarded(|| unsafe { PyObject_CallObject(function.as_ptr(), args.as_ptr()) });
     // SAFETY: The call returns a new reference, or null with an exception set.
     unsafe { Bound::from_owned_ptr_or_err(function.py(), result) }
+}
+
+/// Iterates over a Python object, such as a generator, with the same protection as [`call`].
+pub(crate) fn iterate<'py>(
+    iterable: &Bound<'py, PyAny>,
+) -> PyResult<impl Iterator<Item = PyResult<Bound<'py, PyAny>>>> {
+    let py = iterable.py();
+    // SAFETY: The GIL is held and the object is alive. The call returns a new reference, or null with an exception set.
+    let iterator =
+        unsafe { Bound::from_owned_ptr_or_err(py, guarded(|| PyObject_GetIter(iterable.as_ptr()))) }?;
+    Ok(std::iter::from_fn(move || {
+        // SAFETY: The GIL is held and the object is an iterator. The call returns a new reference or null.
+        let item = unsafe { Bound::from_owned_ptr_or_opt(py, guarded(|| PyIter_Next(iterator.as_ptr()))) };
+        item.map(Ok).or_else(|| PyErr::take(py).map(Err))
+    }))
+}
+
+fn guarded(run: impl FnOnce() -> *mut PyObject) -> *mut PyObject {
+    let guard = ParkOnUnwind;
+    let result = run();
+    mem::forget(guard);
+    result
 }
 
 /// A Python function for another thread, which waits for the GIL to drop it.

@@ -25,6 +25,7 @@ use crate::pull::{Pull, Range};
 use crate::read::Reader;
 use crate::record::Uuid;
 use crate::records::Records;
+use crate::room::Room;
 use crate::{interpreter, options};
 
 /// An open log and its subscriptions. `stratalog.Log` and `stratalog.Ingest` both wrap this class.
@@ -321,6 +322,19 @@ impl Log {
         })
     }
 
+    /// Raises an exception if a read through `end` lacks the last commit of a writer that has crashed.
+    fn check_complete(&self, py: Python<'_>, end: Option<u64>) -> PyResult<()> {
+        let Some(log) = self.get()?.log() else { return Ok(()) };
+        let is_open = end.is_none_or(|end| end > log.committed().0);
+        py.detach(|| if is_open { log.admin().check_complete() } else { Ok(()) }).map_err(exception)
+    }
+
+    /// Raises an exception unless a batch can have this many records and bytes.
+    fn check_room(&self, records: usize, bytes: u128) -> PyResult<()> {
+        let mut room = self.room()?;
+        room.check_count(records).and_then(|()| room.take(bytes.try_into().unwrap_or(usize::MAX), 1))
+    }
+
     fn last_sequence(&self, py: Python<'_>, producer: u128) -> PyResult<Option<u64>> {
         self.run(py, move |ingest| ingest.last_sequence(ProducerId::from_u128(producer)))
     }
@@ -462,6 +476,11 @@ impl Log {
         self.0.get()
     }
 
+    /// Returns the room in an empty batch.
+    pub(crate) fn room(&self) -> PyResult<Room> {
+        self.get().map(Room::of)
+    }
+
     fn get(&self) -> PyResult<&Ingest> {
         Ok(&self.handle()?.ingest)
     }
@@ -511,12 +530,12 @@ impl FromPyObject<'_, '_> for Stream {
 
     fn extract(stream: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
         if let Ok(name) = stream.extract::<String>() {
-            return Ok(Stream(name.into()));
+            let name = StreamName::from(name);
+            return name.check().map(|()| Stream(name)).map_err(exception);
         }
         if stream.is_instance(Key::class(stream.py())?)? {
             let Stream(by_id) = stream.getattr("id")?.extract()?;
-            let by_name = stream.getattr("name")?.extract::<Option<String>>()?.map(StreamName::from);
-            return Ok(Stream(by_name.filter(|name| name.id() == by_id.id()).unwrap_or(by_id)));
+            return Ok(Stream(StreamName::stored(by_id.id(), stream.getattr("name")?.extract()?)));
         }
         let number = stream.getattr("int").and_then(|number| number.extract());
         let number = number.map_err(|_| unexpected_value("stream", "a name or a UUID", &*stream))?;
@@ -530,7 +549,8 @@ impl<'py> IntoPyObject<'py> for Stream {
     type Error = PyErr;
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        match self.0.name() {
+        // A name that is a UUID would not lead back to its stream.
+        match self.0.name().filter(|name| StreamName::spelled_id(name).is_none()) {
             Some(name) => name.into_bound_py_any(py),
             None => Uuid(self.0.id()).into_bound_py_any(py),
         }

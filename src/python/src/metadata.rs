@@ -6,69 +6,80 @@ use stratalog::ingest::{Metadata, MetadataValue, SparseVector};
 
 use crate::errors::unexpected_value;
 use crate::interpreter;
+use crate::room::Room;
 
-pub(crate) fn from_dict(dict: &Bound<'_, PyAny>) -> PyResult<Option<Metadata>> {
+/// The encoded size of an entry without its key and value.
+const ENTRY_BYTES: usize = 3;
+/// The encoded size of a string's length, and of an index or a value in a sparse vector.
+const WORD_BYTES: usize = 4;
+
+pub(crate) fn from_dict(dict: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<Option<Metadata>> {
     if dict.is_none() {
         return Ok(None);
     }
     let Ok(dict) = dict.cast::<PyDict>() else {
         return Err(unexpected_value("metadata", "a dict or None", dict.get_type()));
     };
+    room.take(dict.len(), ENTRY_BYTES)?;
     let mut entries = Vec::with_capacity(dict.len());
     for (key, value) in dict {
-        let name: String =
-            key.extract().map_err(|_| unexpected_value("metadata", "str keys", key.get_type()))?;
-        let value = from_value(&name, &value)?;
+        let name =
+            room.string(key.cast().map_err(|_| unexpected_value("metadata", "str keys", key.get_type()))?)?;
+        let value = from_value(&name, &value, room)?;
         entries.push((name, value));
     }
     Metadata::try_from(entries).map(Some).map_err(|error| unexpected_value("metadata", "unique keys", error))
 }
 
-fn from_value(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
+fn from_value(key: &str, value: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<MetadataValue> {
     if value.is_none() {
         return Ok(MetadataValue::Null);
     }
     if let Ok(text) = value.cast::<PyString>() {
-        return Ok(MetadataValue::Str(text.to_str()?.to_owned()));
+        return Ok(MetadataValue::Str(room.string(text)?));
     }
     // `bool` is a subclass of `int`, so it must be checked first.
     if let Ok(flag) = value.cast::<PyBool>() {
         return Ok(MetadataValue::Bool(flag.is_true()));
     }
     if value.is_instance_of::<PyInt>() {
+        room.take(1, size_of::<i64>())?;
         let range_error = || unexpected_value(&format!("metadata {key:?}"), "a 64-bit int", value);
         return value.extract().map(MetadataValue::Int).map_err(|_| range_error());
     }
     if value.is_instance_of::<PyFloat>() {
+        room.take(1, size_of::<f64>())?;
         return Ok(MetadataValue::Float(value.extract()?));
     }
     if let Ok(list) = value.cast::<PyList>() {
-        return from_list(key, list);
+        return from_list(key, list, room);
     }
     if value.hasattr("indices")? && value.hasattr("values")? {
-        return from_sparse(key, value);
+        return from_sparse(key, value, room);
     }
     let scalar = interpreter::call(&value.py().import("stratalog._arrays")?.getattr("scalar")?, (value,))?;
     if !scalar.is_none() {
-        return from_value(key, &scalar);
+        return from_value(key, &scalar, room);
     }
     let expected = "str, int, float, bool, None, a list of one of those types, or a SparseVector";
     Err(unexpected_value(&format!("metadata {key:?}"), expected, value.get_type()))
 }
 
-fn from_list(key: &str, list: &Bound<'_, PyList>) -> PyResult<MetadataValue> {
+fn from_list(key: &str, list: &Bound<'_, PyList>, room: &mut Room) -> PyResult<MetadataValue> {
     let type_error =
         || unexpected_value(&format!("metadata {key:?}"), "a list of only str, int, float or bool", list);
     let all = |predicate: fn(&Bound<'_, PyAny>) -> bool| list.iter().all(|value| predicate(&value));
     if all(|value| value.is_instance_of::<PyString>()) {
-        return Ok(MetadataValue::StrList(list.extract()?)); // This includes the empty list.
+        return strings(list, room).map(MetadataValue::StrList); // This includes the empty list.
     }
     if all(|value| value.is_instance_of::<PyBool>()) {
+        room.take(list.len(), 1)?;
         return Ok(MetadataValue::BoolList(list.extract()?));
     }
     if list.iter().any(|value| value.is_instance_of::<PyBool>()) {
         return Err(type_error());
     }
+    room.take(list.len(), size_of::<i64>())?;
     if all(|value| value.is_instance_of::<PyInt>()) {
         return list.extract().map(MetadataValue::IntList).map_err(|_| type_error());
     }
@@ -78,11 +89,19 @@ fn from_list(key: &str, list: &Bound<'_, PyList>) -> PyResult<MetadataValue> {
     Err(type_error())
 }
 
-fn from_sparse(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
+fn strings(items: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<Vec<String>> {
+    room.take(items.len()?, WORD_BYTES)?;
+    let texts: Vec<Bound<'_, PyString>> = items.extract()?;
+    texts.iter().map(|text| room.string(text)).collect()
+}
+
+fn from_sparse(key: &str, value: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<MetadataValue> {
     let labels = if value.hasattr("labels")? { "labels" } else { "tokens" };
-    let labels = value.getattr_opt(labels)?.map(|labels| labels.extract()).transpose()?.flatten();
-    let indices = value.getattr("indices")?.extract()?;
-    let values = value.getattr("values")?.extract()?;
+    let labels = value.getattr_opt(labels)?.filter(|labels| !labels.is_none());
+    let labels = labels.map(|labels| strings(&labels, room)).transpose()?;
+    let (indices, values) = (value.getattr("indices")?, value.getattr("values")?);
+    room.take(indices.len()?.saturating_add(values.len()?), WORD_BYTES)?;
+    let (indices, values) = (indices.extract()?, values.extract()?);
     SparseVector::from_parts(indices, values, labels)
         .map(MetadataValue::SparseVector)
         .map_err(|error| unexpected_value(&format!("metadata {key:?}"), "a sparse vector", error))

@@ -39,16 +39,17 @@ impl ReaderState {
     fn read_batch(
         &mut self,
         max_records: usize,
-        timeout: Duration,
+        timeout: Option<Duration>,
     ) -> stratalog::Result<Vec<stratalog::Record>> {
         if let Some(error) = self.deferred_error.take() {
             return Err(error);
         }
         let mut records = Vec::new();
         while records.len() < max_records {
-            let next = match records.is_empty() && !timeout.is_zero() {
-                true => self.reader.wait_record(Some(timeout)),
-                false => self.reader.next_record(),
+            let next = match timeout {
+                Some(timeout) if records.is_empty() => self.reader.wait_record(timeout),
+                Some(_) => self.reader.wait_record(Duration::ZERO),
+                None => self.reader.next_record(),
             };
             match next {
                 Ok(Some(record)) => records.push(record),
@@ -77,6 +78,7 @@ impl Reader {
     ) -> PyResult<Bound<'py, PyList>> {
         let timeout =
             seconds.map(|seconds| Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX));
+        let waits = timeout != Some(Duration::ZERO);
         let state = self.0.get()?;
         let start = Instant::now();
         loop {
@@ -85,7 +87,9 @@ impl Reader {
                 remaining.map_or(SIGNAL_CHECK_INTERVAL, |remaining| remaining.min(SIGNAL_CHECK_INTERVAL));
             let read = || {
                 let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
-                state.read_batch(max_records, interval).map(|records| (records, state.reader.is_finished()))
+                state
+                    .read_batch(max_records, waits.then_some(interval))
+                    .map(|records| (records, state.reader.is_finished()))
             };
             let (records, finished) = py.detach(read).map_err(exception)?;
             if !records.is_empty() || finished || remaining == Some(Duration::ZERO) {

@@ -10,6 +10,7 @@ use stratalog::{LogOffset, SeqId, StreamId};
 
 use crate::errors::{decode_error, invalid_argument, unexpected_value};
 use crate::memory::Memory;
+use crate::room::Room;
 use crate::{interpreter, metadata};
 
 /// Converts a stream or producer ID to a `uuid.UUID`. A string would be taken for a name, or rejected, if it were
@@ -207,7 +208,7 @@ pub(crate) fn numpy<'py>(py: Python<'py>, bytes: Bytes, dtype: &str) -> PyResult
 }
 
 /// Parses an `OperationRecord` dict. The operation and encoding may be strings or Chroma's enums.
-pub(crate) fn from_dict(item: &Bound<'_, PyAny>) -> PyResult<OperationRecord> {
+pub(crate) fn from_dict(item: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<OperationRecord> {
     let Ok(dict) = item.cast::<PyDict>() else {
         return Err(unexpected_value("record", "a dict", item.get_type()));
     };
@@ -217,13 +218,13 @@ pub(crate) fn from_dict(item: &Bound<'_, PyAny>) -> PyResult<OperationRecord> {
     for (key, value) in dict {
         let Ok(key) = key.cast::<PyString>() else { return Err(unexpected_value("record", "str keys", key)) };
         match key.to_str()? {
-            "id" => id = Some(string("id", &value)?),
+            "id" => id = Some(string("id", &value, room)?),
             "operation" => record.operation = operation(&value)?,
             "encoding" => record.encoding = encoding(&value)?,
             "embedding" => embedding = Some(value).filter(|value| !value.is_none()),
-            "document" => record.document = optional_string("document", &value)?,
-            "uri" => record.uri = optional_string("uri", &value)?,
-            "metadata" => record.metadata = metadata::from_dict(&value)?,
+            "document" => record.document = optional_string("document", &value, room)?,
+            "uri" => record.uri = optional_string("uri", &value, room)?,
+            "metadata" => record.metadata = metadata::from_dict(&value, room)?,
             other => {
                 let expected = "the keys id, operation, embedding, encoding, document, uri or metadata";
                 return Err(unexpected_value("record", expected, format!("{other:?}")));
@@ -232,19 +233,19 @@ pub(crate) fn from_dict(item: &Bound<'_, PyAny>) -> PyResult<OperationRecord> {
     }
     record.id = id.ok_or_else(|| invalid_argument("missing required key \"id\""))?;
     if let Some(value) = embedding {
-        let vector = parse_embedding(&value, record.encoding)?;
+        let vector = parse_embedding(&value, record.encoding, room)?;
         record.encoding = Some(vector.encoding());
         record.embedding = Some(vector);
     }
     Ok(record)
 }
 
-fn optional_string(field: &str, value: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
-    if value.is_none() { Ok(None) } else { string(field, value).map(Some) }
+fn optional_string(field: &str, value: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<Option<String>> {
+    if value.is_none() { Ok(None) } else { string(field, value, room).map(Some) }
 }
 
-fn string(field: &str, value: &Bound<'_, PyAny>) -> PyResult<String> {
-    value.extract().map_err(|_| unexpected_value(field, "str", value.get_type()))
+fn string(field: &str, value: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<String> {
+    room.string(value.cast().map_err(|_| unexpected_value(field, "str", value.get_type()))?)
 }
 
 /// Parses a case-insensitive operation name, or an enum member with such a value.
@@ -271,13 +272,18 @@ fn variant_name(value: &Bound<'_, PyAny>) -> PyResult<String> {
 }
 
 /// Parses an array or sequence. Without an `encoding`, int32 arrays stay int32 and the rest become float32.
-fn parse_embedding(value: &Bound<'_, PyAny>, encoding: Option<Encoding>) -> PyResult<Embedding> {
+fn parse_embedding(
+    value: &Bound<'_, PyAny>,
+    encoding: Option<Encoding>,
+    room: &mut Room,
+) -> PyResult<Embedding> {
     static NDARRAY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
     let py = value.py();
     // The most common inputs avoid the call into Python.
     if encoding != Some(Encoding::Int32) {
         if let Ok(list) = value.cast_exact::<PyList>()
+            && room.fits(list.len(), size_of::<f32>())
             && let Some(floats) = list.iter().map(|item| Some(item.cast::<PyFloat>().ok()?.value())).collect()
         {
             return to_float32(floats);
@@ -286,11 +292,14 @@ fn parse_embedding(value: &Bound<'_, PyAny>, encoding: Option<Encoding>) -> PyRe
         if value.is_exact_instance(NDARRAY.import(py, "numpy", "ndarray")?)
             && let Ok(floats) = PyBuffer::<f32>::get(value)
             && (floats.format(), floats.dimensions()) == (c"f", 1)
+            && room.fits(floats.item_count(), size_of::<f32>())
         {
             return floats.to_vec(py).map(Embedding::F32);
         }
     }
-    let convert = py.import("stratalog._arrays")?.getattr("vector")?;
+    let arrays = py.import("stratalog._arrays")?;
+    room.take(interpreter::call(&arrays.getattr("count_numbers")?, (value,))?.extract()?, size_of::<f32>())?;
+    let convert = arrays.getattr("vector")?;
     let array = interpreter::call(&convert, (value, encoding.map(|encoding| encoding.name())))?;
     match PyBuffer::<f32>::get(&array) {
         Ok(floats) => floats.to_vec(py).map(Embedding::F32),

@@ -75,7 +75,7 @@ def service_process(log: Path | str, listen: str = "127.0.0.1:0") -> Iterator[tu
         pytest.skip("set STRATALOGD to the path of the stratalogd binary")
     storage = ["--dir", str(log)] if isinstance(log, Path) else ["--backend", log, "--allow-single-node"]
     command = [os.environ["STRATALOGD"], "--listen", listen, *storage]
-    options = {"STRATALOG_ALLOW_RESET": "true", "STRATALOG_DRAIN_MS": "0"}
+    options = {"STRATALOG_ALLOW_RESET": "true", "STRATALOG_CREATE_LOG": "true", "STRATALOG_DRAIN_MS": "0"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | options) as server:
         assert server.stdout is not None
         port = int(server.stdout.readline().split("127.0.0.1:")[1].split(",")[0])

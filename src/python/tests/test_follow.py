@@ -265,7 +265,7 @@ def test_cursor_is_saved_before_the_iterator_waits(ingest: Ingest) -> None:
             notes.append_columns(["d"])
             with pytest.raises(errors.DeletedError, match='"notes" was deleted'):
                 await anext(batches)
-        assert notes.cursors() == []
+        assert saved(notes) == 0
 
     asyncio.run(asyncio.wait_for(main(filled(ingest, 2)), TIMEOUT))
 

@@ -45,7 +45,7 @@ def test_sync_stat_and_stream_names(tmp_path: Path) -> None:
 def test_stream_has_the_same_id_by_name_and_by_id(tmp_path: Path) -> None:
     id = uuid.UUID("b7b02e18-91b9-5a1a-b756-3498f003aa7a")
     with Log.open(tmp_path) as log:
-        assert [log.stream(name).id for name in ("debian", id, str(id))] == [id] * 3
+        assert [log.stream(name).id for name in ("debian", id)] == [id] * 2
 
 
 def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:

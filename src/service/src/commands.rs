@@ -9,18 +9,23 @@ use clap_complete::Shell;
 use indicatif::{ProgressBar, ProgressStyle};
 use stratalog::internal::Location;
 use stratalog_service::config::ConfigError;
-use stratalog_service::migrate;
 use stratalog_service::secret::SecretUrl;
+use stratalog_service::{Config, migrate};
 use tracing::info;
 
 use crate::{Cli, Result, logging, mark_created};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create an empty log, for a service whose create_log setting is false
+    /// Create an empty log, which the service needs before its first start
     ///
     /// An existing log is left unchanged.
     Create(CreateArgs),
+    /// Upgrade a log in PostgreSQL to this release's version of the schema
+    ///
+    /// Stop the earlier release's services and clients first. A log that is up to date is left unchanged, and a directory needs
+    /// no upgrade.
+    Upgrade(UpgradeArgs),
     /// Copy a stopped log into a new one, preserving offsets, cursors, attributes and names
     ///
     /// The records get new SeqIds, so every cursor except Chroma's must have caught up. The source stays readable, but
@@ -45,6 +50,7 @@ impl Command {
         logging::init();
         match self {
             Command::Create(args) => args.run(),
+            Command::Upgrade(args) => args.run(),
             Command::Migrate(args) => args.run(),
             Command::Completions { shell } => print_completions(*shell),
             Command::Man { dir } => write_man_pages(dir),
@@ -82,6 +88,48 @@ impl CreateArgs {
         log.close()?;
         info!("the log is ready");
         Ok(())
+    }
+}
+
+/// Returns the shell command that creates the configured log. It has no password.
+pub(crate) fn create_command(config: &Config) -> String {
+    let (log, flags) = match &config.backend {
+        Some(url) => (url.redacted(), if config.allow_single_node { " --allow-single-node" } else { "" }),
+        None => (config.directory.display().to_string(), ""),
+    };
+    let is_plain = log.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:@,".contains(&byte));
+    let log = if is_plain { log } else { format!("'{}'", log.replace('\'', r"'\''")) };
+    format!("stratalogd create --log {log}{flags}")
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeArgs {
+    /// PostgreSQL URL
+    #[arg(long, alias = "backend", value_name = "URL")]
+    log: SecretUrl,
+    /// Allow a PostgreSQL primary without standbys
+    #[arg(long)]
+    allow_single_node: bool,
+}
+
+impl UpgradeArgs {
+    fn run(&self) -> Result<()> {
+        let problem = match Location::parse(self.log.expose_secret())? {
+            #[cfg(feature = "postgres")]
+            Location::Postgres(address) => {
+                stratalog_postgres::PostgresOptions::new()
+                    .allow_single_node(self.allow_single_node)
+                    .upgrade(address)?;
+                info!("the log is up to date");
+                return Ok(());
+            }
+            #[cfg(not(feature = "postgres"))]
+            Location::Postgres(_) => "stratalogd was built without the `postgres` feature",
+            _ => {
+                "--log: expected a PostgreSQL address, such as postgres://USER@HOST/DATABASE; a directory needs no upgrade"
+            }
+        };
+        Err(ConfigError(problem.to_owned()).into())
     }
 }
 

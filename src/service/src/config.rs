@@ -36,8 +36,8 @@ pub struct Config {
     pub directory: PathBuf,
     /// Stores the log in PostgreSQL instead of a directory: `postgres://USER@HOST,HOST,HOST/DATABASE`.
     pub backend: Option<SecretUrl>,
-    /// Creates the log if it is missing. Disable this once the log exists, so that a missing volume or an
-    /// empty database stops the daemon instead of restarting all offsets at 1. It is enabled by default.
+    /// Creates the log if it is missing. It is disabled by default, so that a missing volume or an empty database
+    /// stops the daemon instead of restarting all offsets at 1.
     pub create_log: bool,
     /// Allows a PostgreSQL primary without standbys. Losing that server then loses acknowledged writes.
     pub allow_single_node: bool,
@@ -65,6 +65,9 @@ pub struct Config {
     /// A file of bearer tokens with one `ROLE TOKEN` pair per line. The role is `read`, `write` or `admin`,
     /// and defaults to `admin` if omitted. No token is required by default.
     pub token_file: Option<PathBuf>,
+    /// Lets the daemon serve gRPC beyond loopback to clients that have neither a token nor a certificate. It is disabled by
+    /// default.
+    pub allow_anonymous: bool,
     /// The OTLP/gRPC endpoint to which request spans are exported. It requires the `otlp` feature, and is
     /// unset by default.
     pub trace_endpoint: Option<SecretUrl>,
@@ -224,7 +227,7 @@ impl Default for Config {
             status_listen: None,
             directory: PathBuf::from("stratalog-data"),
             backend: None,
-            create_log: true,
+            create_log: false,
             allow_single_node: false,
             durability: Durability::Sync,
             checkpoint_bytes: 32 << 20,
@@ -236,6 +239,7 @@ impl Default for Config {
             drain_ms: 1_000,
             allow_reset: false,
             token_file: None,
+            allow_anonymous: false,
             trace_endpoint: None,
             limits: Limits::default(),
             retention: Retention::default(),

@@ -1,5 +1,6 @@
 //! The `stratalogd` daemon and its maintenance subcommands.
 
+mod access;
 mod cgroup;
 mod commands;
 mod logging;
@@ -23,7 +24,8 @@ use stratalog_service::{Config, Credentials, Server};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
 
-use crate::commands::Command;
+use crate::access::check_access;
+use crate::commands::{Command, create_command};
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -52,7 +54,7 @@ struct Cli {
     /// HTTP listen address for the status page (/) and metrics (/metrics) [default: disabled]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     status_listen: Option<SocketAddr>,
-    /// Log directory, created if missing unless create_log is false [default: stratalog-data]
+    /// Log directory, which `stratalogd create` has created [default: stratalog-data]
     #[arg(long, alias = "log", value_name = "DIR", conflicts_with = "backend")]
     dir: Option<PathBuf>,
     /// Store the log in PostgreSQL: postgres://USER@HOST,HOST,HOST/DATABASE
@@ -61,6 +63,9 @@ struct Cli {
     /// Allow a PostgreSQL primary without standbys; losing it loses acknowledged writes
     #[arg(long)]
     allow_single_node: bool,
+    /// Serve clients beyond loopback without authentication; they can read and delete every collection
+    #[arg(long)]
+    allow_anonymous: bool,
     /// Print the effective configuration, with passwords redacted, and exit
     #[arg(long)]
     print_config: bool,
@@ -105,11 +110,9 @@ fn run_daemon(cli: &Cli) -> Result<()> {
     process::configure();
     logging::init_daemon(config.log_format, config.verbose)?;
     let config = apply_flags(config, cli)?;
+    check_access(&config, std::env::var_os("STRATALOG_TOKEN").is_some())?;
     if cli.print_config {
         return Ok(write!(io::stdout(), "{}", config.to_toml())?);
-    }
-    if config.token_file.is_none() && std::env::var_os("STRATALOG_TOKEN").is_some() {
-        warn!("STRATALOG_TOKEN applies only to clients; set token_file to require a token");
     }
     if config.chroma_listen.is_some() && config.chroma_sysdb.is_none() {
         warn!("chroma_listen rejects every request until chroma_sysdb is set");
@@ -129,6 +132,7 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
     config.directory = cli.dir.clone().unwrap_or(config.directory);
     config.backend = cli.backend.clone().or(config.backend);
     config.allow_single_node |= cli.allow_single_node;
+    config.allow_anonymous |= cli.allow_anonymous;
     let problem = if cli.dir.is_some() && config.backend.is_some() {
         "--dir cannot be combined with a PostgreSQL backend"
     } else if config.directory.as_os_str().is_empty() && config.backend.is_none() {
@@ -275,8 +279,8 @@ fn create(
 ) -> Result<Ingest> {
     if !config.create_log {
         let message = format!(
-            "{problem}, and create_log is false. Check that the right volume or database is attached. To \
-             start a new log, run `stratalogd create`"
+            "{problem}. Check that the right volume or database is attached. To start a new log, run `{}`",
+            create_command(config)
         );
         return Err(message.into());
     }

@@ -38,7 +38,9 @@ impl SecretUrl {
         self.0.expose_secret()
     }
 
-    fn redacted(&self) -> String {
+    /// Returns the parts that are safe to show.
+    #[must_use]
+    pub fn redacted(&self) -> String {
         redact_url(self.expose_secret().trim()).unwrap_or_else(|| REDACTED.to_owned())
     }
 }

@@ -109,7 +109,7 @@ def sysdb(grpc_stubs: None) -> Iterator[str]:
 @pytest.fixture
 def proxy(sysdb: str, tmp_path: Path) -> Iterator[Proxy]:
     command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(tmp_path / "log")]
-    env = os.environ | {"STRATALOG_CHROMA_SYSDB": sysdb}
+    env = os.environ | {"STRATALOG_CHROMA_SYSDB": sysdb, "STRATALOG_CREATE_LOG": "true"}
     server = subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True)
     assert server.stdout is not None
     port = int(server.stdout.readline().split("127.0.0.1:")[1].split(",")[0])

@@ -83,6 +83,7 @@ def service(directory: Path, **environment: str) -> Iterator[tuple[stratalog.Ing
     """Start a service, and yield a client and the URL of the status page."""
     command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(directory / "log")]
     command += ["--status-listen", "127.0.0.1:0"]
+    environment["STRATALOG_CREATE_LOG"] = "true"
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | environment) as server:
         try:
             assert server.stdout is not None

@@ -125,6 +125,13 @@ impl Admin<'_> {
         Ok(self.0.source.refresh()?.unconfirmed)
     }
 
+    /// Fails with [`Error::Unconfirmed`](crate::Error::Unconfirmed) if a read to the end would.
+    #[doc(hidden)]
+    pub fn check_complete(&self) -> Result<()> {
+        self.0.source.check_open()?;
+        crate::log::read::start::check_complete(&self.0.source)
+    }
+
     /// Sets the [gauges](crate::telemetry#gauges) of this log. Requires the `metrics` feature.
     ///
     /// # Errors

@@ -168,24 +168,66 @@ impl StreamId {
 /// other string is a name, including a hash of 32 hexadecimal digits. A name is displayed in quotes, and an ID
 /// without them.
 ///
+/// A string is *refused* if it spells a UUID of version 5, or one that the log reserves. Anyone can
+/// [derive](StreamId::named) such an ID from a name, so one tenant could otherwise choose a name that means another. Every call
+/// that can fail then returns [`Error::Invalid`](crate::Error::Invalid), and the others find no such stream. To use the ID, parse it.
+///
 /// ```
-/// use stratalog::{StreamName, Uuid};
+/// use stratalog::{Log, StreamId, StreamName, Uuid};
 ///
 /// let id = Uuid::new_v4();
 /// assert_eq!(StreamName::from(id.to_string()), StreamName::from(id));
 /// assert_eq!(StreamName::from("packages").name(), Some("packages"));
+///
+/// # let dir = tempfile::tempdir()?;
+/// # let log = Log::open(dir.path())?;
+/// let text = StreamId::named("packages").to_string();
+/// assert!(log.stream(&text).read(..).is_err());
+/// assert!(log.stream(text.parse::<StreamId>()?).read(..).is_ok());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamName {
     id: StreamId,
     /// A thin pointer keeps errors, and with them every `Result`, small.
-    name: Option<Arc<String>>,
+    name: Option<Arc<Name>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Name {
+    text: String,
+    is_refused: bool,
 }
 
 impl StreamName {
+    fn hashed(text: String, is_refused: bool) -> Self {
+        StreamName { id: StreamId::named(&text), name: Some(Arc::new(Name { text, is_refused })) }
+    }
+
     /// Takes a string as a name, even if it is a UUID.
-    pub(crate) fn verbatim(name: String) -> Self {
-        StreamName { id: StreamId::named(&name), name: Some(name.into()) }
+    #[doc(hidden)]
+    #[must_use]
+    pub fn verbatim(name: String) -> Self {
+        StreamName::hashed(name, false)
+    }
+
+    /// Identifies a stream by the name that the log has stored for it, if any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored(id: StreamId, name: Option<String>) -> Self {
+        name.map(StreamName::verbatim).filter(|name| name.id == id).unwrap_or(id.into())
+    }
+
+    /// Returns the ID that a string spells, if it is a hyphenated UUID.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn spelled_id(text: &str) -> Option<StreamId> {
+        Uuid::try_parse(text).ok().filter(|_| text.len() == Hyphenated::LENGTH).map(StreamId::from)
+    }
+
+    #[inline]
+    pub(crate) fn is_refused(&self) -> bool {
+        self.name.as_ref().is_some_and(|name| name.is_refused)
     }
 
     /// Returns the ID of the stream.
@@ -199,7 +241,7 @@ impl StreamName {
     #[inline]
     #[must_use]
     pub fn name(&self) -> Option<&str> {
-        self.name.as_deref().map(String::as_str)
+        self.name.as_deref().map(|name| name.text.as_str())
     }
 
     /// Puts the name into a message from the engine or a server, which know only the ID.
@@ -210,7 +252,7 @@ impl StreamName {
 
 impl fmt::Display for StreamName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.name {
+        match self.name() {
             Some(name) => write!(f, "{name:?}"),
             None => self.id.fmt(f),
         }
@@ -244,9 +286,12 @@ impl From<&Uuid> for StreamName {
 
 impl From<String> for StreamName {
     fn from(name: String) -> Self {
-        match Uuid::try_parse(&name) {
-            Ok(id) if name.len() == Hyphenated::LENGTH => id.into(),
-            _ => StreamName::verbatim(name),
+        match StreamName::spelled_id(&name) {
+            Some(id) if id.may_be_named() || id.is_lease() || id == StreamId::ALL => {
+                StreamName::hashed(name, true)
+            }
+            Some(id) => id.into(),
+            None => StreamName::verbatim(name),
         }
     }
 }

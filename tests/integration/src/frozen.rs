@@ -70,9 +70,14 @@ fn files_are_unchanged() {
         }
         testkit::files(path).keys().for_each(|name| hash(&path.join(name), hasher));
     }
-    for (directory, checksum) in [(path("0.1.0"), 2125232299), (crate::golden::directory(""), 1994388437)] {
+    for (directory, checksum) in [
+        (path("0.1.0"), 2125232299),
+        (path("212e45cd"), 3422173279),
+        (path("ca9fb172"), 3739925318),
+        (crate::golden::directory(""), 1994388437),
+    ] {
         let mut hasher = crc32fast::Hasher::new();
         hash(&directory, &mut hasher);
-        assert_eq!(hasher.finalize(), checksum, "restore {} from the release's tag", directory.display());
+        assert_eq!(hasher.finalize(), checksum, "restore {} from git", directory.display());
     }
 }

@@ -300,7 +300,7 @@ impl Run<'_> {
         match observed {
             Ok(observed) => {
                 if !self.program.purges_past_cursors() {
-                    observed.check_purges()?;
+                    observed.check_purges(|stream| handle.last_deleted(stream))?;
                 }
                 let state = match self.concurrent.take() {
                     None => self.history.find(&observed)?,

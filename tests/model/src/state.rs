@@ -111,7 +111,7 @@ pub(crate) enum Step {
     /// Part of a retention round, which purges each stream by an unknown amount, at most up to its offset.
     /// Before it purges a stream, it creates the log-wide cursors that the stream lacks.
     PartialRetention { upto: PerStream },
-    /// Purges a whole stream and removes its cursors and attributes, but leaves the log-wide cursors at its end.
+    /// Purges a whole stream and removes its attributes. Its log-wide cursors move to its end, and the others to 0.
     Delete { stream: u64 },
     /// Creates `stream` from the records of `source`, starting at `from`.
     Fork { source: u64, stream: u64, from: u64 },
@@ -163,18 +163,24 @@ impl State {
         self.own_cursors(stream).any(|(name, _)| !self.is_log_wide(name))
     }
 
-    /// Returns whether a log-wide cursor has not moved past the stream's last deletion.
-    pub(crate) fn has_waiting_deletion(&self, stream: u64) -> bool {
-        let deleted = 1..=self.stream(stream).last_deleted;
-        self.own_cursors(stream).any(|(name, position)| self.is_log_wide(name) && deleted.contains(&position))
+    /// Returns whether the stream has the cursor, and it has not moved past the stream's last deletion.
+    fn is_at_deletion(&self, stream: u64, name: u64) -> bool {
+        let last_deleted = self.stream(stream).last_deleted;
+        let first_passed = last_deleted + u64::from(last_deleted > 0 && self.is_log_wide(name));
+        self.cursors.get(&(stream, name)).is_some_and(|position| *position < first_passed)
     }
 
-    /// Returns the names of the cursors that a deletion of the stream leaves.
-    pub(crate) fn cursors_after_deletion(&self, stream: u64) -> Vec<u64> {
+    pub(crate) fn has_waiting_deletion(&self, stream: u64) -> bool {
+        self.own_cursors(stream).any(|(name, _)| self.is_at_deletion(stream, name))
+    }
+
+    /// Returns the name and position of each cursor that a deletion of the stream leaves.
+    pub(crate) fn cursors_after_deletion(&self, stream: u64) -> BTreeMap<u64, u64> {
         let contents = self.stream(stream);
-        let is_kept = |name: &u64| !contents.is_deleted || self.cursors.contains_key(&(stream, *name));
-        let log_wide = self.own_cursors(LOG_WIDE).map(|(name, _)| name);
-        log_wide.filter(|name| contents.last_offset() > 0 && is_kept(name)).collect()
+        let exists = contents.last_offset() > 0 && !contents.is_deleted;
+        let own = self.own_cursors(stream).map(|(name, _)| (name, 0));
+        let log_wide = self.own_cursors(LOG_WIDE).map(|(name, _)| (name, contents.last_offset()));
+        own.chain(log_wide).filter(|(name, _)| exists || self.is_at_deletion(stream, *name)).collect()
     }
 
     /// Returns the position of the slowest cursor. A log-wide one that the stream lacks is at its purge point.
@@ -183,10 +189,12 @@ impl State {
         self.own_cursors(stream).map(|(_, position)| position).chain(missing).min()
     }
 
-    /// Checks that no stream is purged past a cursor, which only retention may do.
-    pub(crate) fn check_purges(&self) -> Result<(), Violation> {
+    /// Checks that no stream is purged past a cursor, which only retention and a deletion may do.
+    pub(crate) fn check_purges(&self, last_deleted: impl Fn(u64) -> u64) -> Result<(), Violation> {
         let mut cursors = self.cursors.iter().filter(|((stream, _), _)| *stream != LOG_WIDE);
-        let overtaken = cursors.find(|((stream, _), position)| self.stream(*stream).purged > **position);
+        let overtaken = cursors.find(|((stream, _), position)| {
+            self.stream(*stream).purged > last_deleted(*stream).max(**position)
+        });
         let Some(((stream, name), position)) = overtaken else { return Ok(()) };
         let actual = format!("cursor {name} at {position}, purged up to {}", self.stream(*stream).purged);
         Err(Violation::new("P6", format!("no purge of stream {stream} beyond a cursor"), actual))
@@ -241,7 +249,7 @@ impl State {
                     .flatten()
                     .for_each(|last| last.is_deleted |= last.stream == *stream);
                 self.cursors.retain(|(owner, _), _| owner != stream);
-                self.cursors.extend(kept.into_iter().map(|name| ((*stream, name), last_offset)));
+                self.cursors.extend(kept.into_iter().map(|(name, position)| ((*stream, name), position)));
                 self.attributes.retain(|(owner, _), _| owner != stream);
             }
             Step::Fork { source, stream, from } => {

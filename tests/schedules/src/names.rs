@@ -42,7 +42,8 @@ fn append_beside_a_deletion_keeps_the_name() {
 fn consumer_of_all_gets_a_recreated_collection_by_name() {
     explore(|| {
         let ingest = new_ingest();
-        let all = ingest.subscribe_all(Start::cursor("c"), |collection, _| match collection.name() {
+        let options = stratalog::SubscribeOptions::from(Start::cursor("c")).on_delete(|_| Ok(()));
+        let all = ingest.subscribe_all(options, |collection, _| match collection.name() {
             Some(_) => Ok(()),
             None => Err(stratalog::PermanentError::new("the collection has no name").into()),
         });

@@ -14,7 +14,7 @@ use crate::records::{ReadArgs, RecordPrinter, Skip};
 /// code is 1 if records are purged while the command runs, before it has printed them.
 ///
 /// This command is read-only and can run alongside a writer. After a crash, the most recent records may be
-/// hidden until the log is recovered; a note is printed if so.
+/// hidden until the log is recovered. A read to the end then prints the others, and its exit code is 1.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]

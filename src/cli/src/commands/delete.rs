@@ -1,10 +1,11 @@
 //! The `delete` command.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Serialize;
 use stratalog::ingest::Ingest;
-use stratalog::internal::{CHROMA_OWNER, check_deletable};
+use stratalog::internal::{CHROMA_CURSORS, CHROMA_OWNER, CHROMA_RETENTION_CURSOR, check_deletable};
 use stratalog::{StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
@@ -14,13 +15,14 @@ use crate::output::Output;
 use crate::target::ReportArgs;
 use crate::{collection, parse};
 
-/// Delete a collection, including its records, cursors, attributes and name.
+/// Delete a collection, including its records, attributes and name.
 ///
 /// Only a tombstone remains, so that log offsets are not reused if the collection is written to again.
 /// Without --yes, this is a dry run. With --yes, it takes the write lock of a directory. Run `compact`
 /// afterwards to erase the records from disk.
 ///
-/// Each consumer of all collections keeps its cursor until it has learned of the deletion.
+/// Each consumer keeps its cursor until it has learned of the deletion. If one is gone for good, remove its cursor with
+/// `cursors --remove NAME --skip-deletion`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -67,12 +69,16 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
                 .help("if it is no longer in Chroma's system database, pass --force")
             })?;
         }
+        let cursors = cursor_names(log, stream)?;
+        let is_chromas = cursors.iter().any(|name| name == CHROMA_RETENTION_CURSOR);
+        let own = cursors.iter().filter(|name| !(is_chromas && CHROMA_CURSORS.contains(&name.as_str())));
+        let consumers = BTreeSet::from_iter(own.cloned().chain(cursor_names(log, StreamId::ALL)?));
         Ok::<_, CliError>(Summary {
             done: args.yes,
             collection: name,
             records: collection::live_records(&status),
-            cursors: cursor_names(log, stream)?,
-            waiting_consumers: cursor_names(log, StreamId::ALL)?,
+            cursors,
+            waiting_consumers: Vec::from_iter(consumers),
             last_seq_id: status.last_seq_id.0,
             freed: None,
         })

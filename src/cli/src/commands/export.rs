@@ -104,10 +104,10 @@ mod enabled {
         }
         let stop = StopSignal::install()?;
         let dir = log_directory::parent_dir(path);
-        // Dropping the temporary file deletes it. Unlike `tempfile_in`, this gives it the default permissions.
+        // Dropping the temporary file deletes it. Only its owner can read it.
         let file = tempfile::Builder::new()
             .prefix(".stratalog-export-")
-            .make_in(dir, |path| File::create_new(path))
+            .tempfile_in(dir)
             .map_err(CliError::io("create", path))?;
         if let Some(existing) = &existing {
             file.as_file().set_permissions(existing.permissions()).map_err(CliError::io("create", path))?;

@@ -112,7 +112,7 @@ impl fmt::Display for Summary {
 }
 
 fn write_stream(f: &mut fmt::Formatter<'_>, stream: &StreamLoss) -> fmt::Result {
-    let name = stream.name.as_ref().map_or(stream.id.into(), StreamName::from);
+    let name = StreamName::stored(stream.id, stream.name.clone());
     writeln!(f, "collection {}:", escape_control(&collection::spell(&name)))?;
     for (verb, ranges) in
         [("had already lost", &stream.previously_lost_offsets), ("lost", &stream.lost_offsets)]

@@ -39,7 +39,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 fn print(args: &Args, log: &Ingest, stop: Option<&StopSignal>, out: &mut Output) -> Result<Exit, CliError> {
     let start = args.read.since.map_or(Start::Last(args.lines), Start::Time);
     let skip = Skip { missing: true, corrupt: false };
-    let mut printer = RecordPrinter::new(&args.read, log, start, None, skip)?;
+    let mut printer = RecordPrinter::new(&args.read, log, start, None, skip)?.following(args.follow);
     let mut explain = args.lines > 0;
     loop {
         while printer.next(out)? {}
@@ -61,6 +61,7 @@ fn print(args: &Args, log: &Ingest, stop: Option<&StopSignal>, out: &mut Output)
             log_directory::confirm_or_note(log, args.read.log.target().location)?;
             while printer.next(out)? {}
             out.flush()?;
+            log.log().map_or(Ok(()), |log| log.admin().check_complete())?;
             break;
         }
     }

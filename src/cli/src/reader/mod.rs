@@ -4,6 +4,7 @@ mod coverage;
 mod merge;
 
 use std::ops::Bound;
+use std::time::Duration;
 
 use stratalog::ingest::Ingest;
 use stratalog::{Error, Log, LogOffset, Reader, Record, SeqId, StreamName, WithForks};
@@ -40,6 +41,8 @@ pub(crate) struct RecordReader {
     source: Source,
     /// The number of leading records to skip.
     omit: u64,
+    /// Whether the caller waits for new records, and so also for those that a crashed writer has left hidden.
+    pub(crate) follows: bool,
 }
 
 enum Source {
@@ -62,7 +65,7 @@ impl RecordReader {
         }
         let merge = Box::new(Merge::new(log.clone(), stream.cloned(), start, end)?);
         let omit = if let Start::Last(count) = start { merge.unfetched().saturating_sub(count) } else { 0 };
-        Ok(RecordReader { source: Source::Remote(merge), omit })
+        Ok(RecordReader { source: Source::Remote(merge), omit, follows: false })
     }
 
     fn local(
@@ -99,13 +102,18 @@ impl RecordReader {
                 from_seq_id(Some(first)).map(Reader::skip_purged)
             }
         };
-        Ok(RecordReader { source: Source::Local(log.clone(), Box::new(reader?.with_forks())), omit })
+        Ok(RecordReader {
+            source: Source::Local(log.clone(), Box::new(reader?.with_forks())),
+            omit,
+            follows: false,
+        })
     }
 
     /// Returns the next record, or `None` after the last one that is known to be committed.
     pub(crate) fn next_record(&mut self) -> stratalog::Result<Option<Record>> {
         loop {
             let record = match &mut self.source {
+                Source::Local(_, reader) if self.follows => reader.wait_record(Duration::ZERO)?,
                 Source::Local(_, reader) => reader.next_record()?,
                 Source::Remote(merge) => merge.next_record()?,
             };

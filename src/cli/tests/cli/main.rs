@@ -4,6 +4,7 @@
 mod check;
 mod compact;
 mod crash;
+mod defaults;
 mod demo;
 mod errors;
 mod fork;

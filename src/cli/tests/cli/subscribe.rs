@@ -478,6 +478,11 @@ fn undelivered_deleted_records_require_skip_purged() {
         subscribe(&format!("{cursor} --to 41")).success();
         run(&format!("delete --dir {dir} --collection default --yes")).success();
         run_with(&format!("ingest --dir {dir}"), &numbered(100..110)).success();
+        if cursor.contains("--cursor") {
+            subscribe(&format!("{cursor} --skip-purged")).fails_with(1, "--skip-deletion");
+            run(&format!("cursors --dir {dir} --collection default --advance c --to 0 --skip-deletion"))
+                .success();
+        }
         subscribe(cursor).fails_with(1, "--skip-purged");
         let output = subscribe(&format!("{cursor} --skip-purged"));
         assert!(output.stderr.contains("purged"), "{}", output.stderr);

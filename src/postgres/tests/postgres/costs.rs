@@ -285,8 +285,8 @@ fn search_for_backlogs_skips_the_collections_whose_consumers_know_everything() {
     const SEARCHES: u64 = 200;
     let server = PrivateServer::start();
     let ingest = options("log").connect(&server.address).unwrap();
-    let all =
-        ingest.subscribe_all(SubscribeOptions::from(Start::cursor("c")).purge(true), |_, _| Ok(())).unwrap();
+    let with_hook = SubscribeOptions::from(Start::cursor("c")).purge(true).on_delete(|_| Ok(()));
+    let all = ingest.subscribe_all(with_hook, |_, _| Ok(())).unwrap();
     for round in 0..ROUNDS {
         let [deleted, recreated, fork] =
             ["deleted", "recreated", "fork"].map(|kind| format!("{kind} {round}"));

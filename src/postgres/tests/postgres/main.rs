@@ -35,5 +35,6 @@ mod support;
 mod tenants;
 mod upgrades;
 mod vacuum;
+mod versions;
 
 testkit::limit_run_time!();

@@ -6,8 +6,9 @@ Only NumPy is a dependency. The other libraries are recognized without importing
 from __future__ import annotations
 
 import json
+import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict
 from importlib import import_module
 from typing import Any
@@ -17,6 +18,8 @@ import numpy.typing as npt
 
 from ._native import Records
 from .errors import InvalidArgumentError
+
+_PART_ROWS = 64
 
 
 def scalar(value: Any) -> bool | int | float | str | None:
@@ -41,10 +44,24 @@ def vector(value: Any, encoding: str | None) -> npt.NDArray[Any]:
     return _cast("embedding", array, np.float32)
 
 
+def count_numbers(value: Any) -> int:
+    """Return how many numbers a vector or a column of them has, without converting it. A broadcast array takes no memory."""
+    if isinstance(value, (str, bytes, Mapping)) or _is(value, "pyarrow", "Array", "ChunkedArray"):
+        return 0
+    if _is(value, "pyarrow", "Scalar"):
+        return len(getattr(value, "values", None) or ())
+    if hasattr(value, "shape") and str(getattr(value, "dtype", "")) != "object":
+        return math.prod(value.shape)
+    if not isinstance(value, Collection) or getattr(value, "ndim", None) == 0:
+        return 0
+    first = next((item for item in value if item is not None), None)
+    return len(value) if isinstance(first, (int, float, np.number)) else sum(map(count_numbers, value))
+
+
 def matrix(value: Any) -> tuple[npt.NDArray[np.float32], list[int]]:
-    """Return a column of embeddings as a C-contiguous float32 array, and the indices of its null rows."""
+    """Return the rows of a column of embeddings as a C-contiguous float32 array, and the indices of its null rows."""
     if _is(value, "pandas", "Series") or (isinstance(value, np.ndarray) and value.dtype == object):
-        value = column("embeddings", value, "vectors")
+        value = list(column("embeddings", value, "vectors"))
     missing = []
     if isinstance(value, (list, tuple)):
         value = [row.as_py() if hasattr(row, "as_py") else row for row in value]
@@ -56,31 +73,26 @@ def matrix(value: Any) -> tuple[npt.NDArray[np.float32], list[int]]:
     array = _cast("embeddings", np.atleast_1d(_numbers("embeddings", value)), np.float32)
     if array.shape == (0,):
         array = array.reshape(0, 0)
-    if missing:
-        array = np.insert(array, np.array(missing) - np.arange(len(missing)), 0, axis=0)
     return array, missing
 
 
-def column(name: str, value: Any, item: str) -> list[Any]:
-    """Return a column as a list in row order, with ``None`` for nulls."""
+def column(name: str, value: Any, item: str) -> Iterable[Any]:
+    """Return a column's items in row order, with ``None`` for nulls. It converts only a few at a time, as they are needed."""
     if hasattr(value, "to_pylist"):
-        return list(value.to_pylist())
+        return (entry for part in _parts(value) for entry in part.to_pylist())
     is_table = _is(value, "pandas", "DataFrame") or _is(value, "polars", "DataFrame")
     if is_table or isinstance(value, (str, bytes, Mapping, set, frozenset)) or not np.iterable(value):
         raise _unexpected(name, f"a sequence of {item}", type(value))
     if hasattr(value, "isna"):
-        return [None if is_null else entry for entry, is_null in zip(value, value.isna())]
-    return list(value.tolist() if isinstance(value, np.ndarray) else value)
-
-
-def strings(name: str, value: Any, *, nullable: bool) -> list[Any]:
-    """Return a column of strings as a list."""
-    items = column(name, value, "str")
-    allowed = (str, type(None)) if nullable else str
-    if not all(issubclass(kind, allowed) for kind in set(map(type, items))):
-        index = next(index for index, item in enumerate(items) if not isinstance(item, allowed))
-        raise _unexpected(f"{name}[{index}]", "str", type(items[index]))
+        return (None if is_null else entry for entry, is_null in zip(value, value.isna()))
+    if isinstance(value, np.ndarray):
+        return (entry for part in _parts(value) for entry in part.tolist())
+    items: Iterable[Any] = value
     return items
+
+
+def _parts(value: Any) -> Iterator[Any]:
+    return (value[start : start + _PART_ROWS] for start in range(0, len(value), _PART_ROWS))
 
 
 def to_arrow(records: Records) -> Any:

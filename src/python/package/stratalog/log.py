@@ -26,7 +26,7 @@ class Stream(BaseStream):
         With the default durability, the records are on disk when this returns. ``producer`` and
         ``next_offset`` work as in ``Collection.append``.
         """
-        return self._append(_batch(payloads), producer, next_offset)
+        return self._append(_batch(self._log, payloads), producer, next_offset)
 
     async def append_async(
         self,
@@ -36,7 +36,7 @@ class Stream(BaseStream):
         next_offset: int | None = None,
     ) -> range:
         """Append records without blocking the event loop. See ``Collection.append_async``."""
-        return await self._append_async(_batch(payloads), producer, next_offset)
+        return await self._append_async(_batch(self._log, payloads), producer, next_offset)
 
     def read(
         self, start: int | None = None, end: int | None = None, *, wait: bool | float = False
@@ -49,6 +49,7 @@ class Stream(BaseStream):
         Raises:
             PurgedError: Records after ``start`` have been purged.
             DivergedError: The log has lost the record at ``start``, for example in a restore.
+            UnconfirmedError: The log is read-only, and hides the last commit of a writer that has crashed.
         """
         yield from _records(self._log.read(self.name, start, end), wait)
 
@@ -91,7 +92,8 @@ def _records(reader: _native.Reader, wait: bool | float) -> Iterator[_native.Rec
         yield from records
 
 
-def _batch(payloads: bytes | Iterable[bytes]) -> _native.Batch:
+def _batch(log: _native.Log, payloads: bytes | Iterable[bytes]) -> _native.Batch:
     if isinstance(payloads, (bytes, bytearray, memoryview)):
+        log.check_room(1, memoryview(payloads).nbytes)
         payloads = [bytes(payloads)]
-    return _native.Batch.from_bytes(list(payloads))
+    return _native.Batch.from_bytes(log, payloads)

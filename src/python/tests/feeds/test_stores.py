@@ -88,8 +88,7 @@ class TestEachStore:
         assert {id: match.distance for id, match in matches.items()} == pytest.approx(expected, abs=1e-4)
         assert matches["long"][2:] == ("text", "uri", {"tags": ["a"]})
         assert matches["short"][2:] == (None, None, {})
-        for key in (id, str(id)):
-            assert [match.id for match in store.search(key, np.array([3.0, 4.0]), limit=2)] == nearest[:2]
+        assert [match.id for match in store.search(id, np.array([3.0, 4.0]), limit=2)] == nearest[:2]
         assert store.search("o'neil", [3, 4]) == []
 
     def test_table_of_another_shape_is_refused_at_once(self, create: Create, kind: str) -> None:

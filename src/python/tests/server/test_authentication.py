@@ -167,15 +167,22 @@ def test_web_pages_cannot_start_a_repair(serve):
     assert front.http.post("/stratalog/repair", headers=headers).status_code == 200
 
 
-def test_missing_token_is_reported(token, caplog, capsys):
+def test_public_address_needs_a_token(token, caplog, capsys):
     def start(*options):
         caplog.clear()
-        # The directory cannot be created, so the server ends before it listens.
-        with patch("signal.signal"), patch.dict(os.environ):
+        with (
+            patch("signal.signal"),
+            patch.dict(os.environ),
+            patch("socket.socket.bind", side_effect=OSError("mock")),
+        ):
             assert main(["serve", f"--path={token}", "--port=0", *options]) == 1
         return caplog.text + capsys.readouterr().err
 
-    assert "--token-file" in start("--host=0.0.0.0")
-    assert "--token-file" not in start("--host=localhost") + start("--host=0.0.0.0", f"--token-file={token}")
+    for host in ["0.0.0.0", "", "0", "::"]:
+        error = start(f"--host={host}")
+        assert "--token-file" in error and "--allow-anonymous" in error
+        assert "mock" in start(f"--host={host}", f"--token-file={token}")
+        assert "mock" in start(f"--host={host}", "--allow-anonymous")
+    assert "mock" in start("--host=localhost")
     token.write_text("\n")
     assert "must have one token" in start(f"--token-file={token}")

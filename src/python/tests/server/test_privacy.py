@@ -55,6 +55,8 @@ def test_new_directories_are_private(data, run, tmp_path, caplog):
         assert not exposed(backup, tenant_of(client))
         client.repair()
         assert not exposed(data, tenant_of(client))
+    run("export", exported := tmp_path / "exported")
+    assert stat.S_IMODE(exported.stat().st_mode) == 0o700
     run("import", data, path=(imported := tmp_path / "imported"))
     shutil.rmtree(data / "cache")
     run("repair", "--all")

@@ -59,8 +59,8 @@ impl CursorStats {
             let Range { start, end } = info.map(|info| info.status.log_offsets.clone()).unwrap_or_default();
             let next = cursor.log_offset.next().max(start).min(end);
             let stats = consumers.entry(&cursor.name).or_default();
-            if let Some(info) = info.filter(|_| cursor.log_offset.next() < start) {
-                stats.lost_records += records(&(cursor.log_offset.next()..start));
+            if let Some(info) = info.filter(|info| info.status.lost_records(cursor.log_offset) > 0) {
+                stats.lost_records += info.status.lost_records(cursor.log_offset);
                 stats.overrun_collection = Some(info.name.clone().unwrap_or_else(|| info.id.to_string()));
             }
             if stats.log_wide {

@@ -157,7 +157,7 @@ fn defaults_match_documentation() {
             count += 1;
         }
     }
-    assert_eq!(count, 25);
+    assert_eq!(count, 26);
 }
 
 #[test]

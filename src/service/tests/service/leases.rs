@@ -468,7 +468,7 @@ fn wait_for_lease(service: &TestServer, is_held: bool, stopped: u64) {
 
 fn subscribe_and_stop(ingest: &Ingest, timeout: Duration) -> Subscriptions {
     // Such a consumer stays stopped if someone else advances its cursor.
-    let options = with_timeout(timeout).advance_cursor(false);
+    let options = with_timeout(timeout).advance_cursor(false).on_delete(|_| Ok(()));
     ingest.subscribe_all(options, |_, _| Err(PermanentError::new("no such tenant").into())).unwrap()
 }
 

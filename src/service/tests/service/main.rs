@@ -5,6 +5,7 @@
 //! PostgreSQL are ignored by default; `docs/contributing.md` has the command that runs them.
 #![allow(clippy::unwrap_used)]
 
+mod access;
 mod auth;
 mod buffered;
 mod cancellation;

@@ -28,7 +28,7 @@ async fn directory_that_becomes_read_only() {
     let sandbox = Sandbox::new(STRATALOGD, 0o555, &["log"]);
     let output = temp_file("");
     let mut command = sandbox.command("--listen 127.0.0.1:0 --dir log");
-    let (_daemon, address, status) = Daemon::spawn_logged(&mut command, output.path());
+    let (_daemon, address, status) = Daemon::spawn_logged(command.envs(CREATE_LOG), output.path());
     for (mode, is_ready) in [(0o700, true), (0o500, false), (0o700, true)] {
         set_mode(sandbox.path("log"), mode);
         wait_until("the readiness changes", || http_get(status, "/readyz").ends_with("ready\n") == is_ready);

@@ -41,6 +41,8 @@ fn run(arguments: &[&str], variables: &[(&str, &str)], config: &str) -> (bool, S
         .args(arguments)
         // No interface has this address, so a configuration that is wrongly accepted cannot hang the test.
         .env("STRATALOG_LISTEN", "192.0.2.1:1")
+        .env("STRATALOG_ALLOW_ANONYMOUS", "true")
+        .envs(CREATE_LOG)
         .envs(variables.iter().copied())
         .output()
         .unwrap();

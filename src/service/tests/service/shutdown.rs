@@ -137,7 +137,7 @@ const COLLECTIONS: u64 = 3;
 
 fn command(log: &TestLog, address: SocketAddr) -> Command {
     let mut command = Command::new(STRATALOGD);
-    command.args(["--listen", &address.to_string()]).args(log.arguments());
+    command.args(["--listen", &address.to_string()]).args(log.arguments()).envs(CREATE_LOG);
     command
 }
 

@@ -83,7 +83,7 @@ fn resources_level_off_and_records_are_written_once() {
     fs::write(sandbox.path("tokens"), format!("write {token}")).unwrap();
     let spawn = |address: &str| {
         Daemon::spawn_logged(
-            &mut sandbox.command(&format!("--config config.toml --listen {address}")),
+            sandbox.command(&format!("--config config.toml --listen {address}")).envs(CREATE_LOG),
             &output,
         )
     };

@@ -310,6 +310,8 @@ impl TestServer {
 }
 
 pub(crate) const STRATALOGD: &str = env!("CARGO_BIN_EXE_stratalogd");
+/// The environment of a daemon that creates its log.
+pub(crate) const CREATE_LOG: [(&str, &str); 1] = [("STRATALOG_CREATE_LOG", "true")];
 
 /// A `stratalogd` process, which is killed with SIGKILL when dropped.
 pub(crate) struct Daemon(pub(crate) Child);
@@ -318,7 +320,7 @@ impl Daemon {
     /// Returns a command that serves `log` on a free port.
     pub(crate) fn command(log: &TestLog) -> Command {
         let mut command = Command::new(STRATALOGD);
-        command.args(["--listen", "127.0.0.1:0"]).args(log.arguments());
+        command.args(["--listen", "127.0.0.1:0"]).args(log.arguments()).envs(CREATE_LOG);
         command.env("STRATALOG_CHROMA_SYSDB", SHARED.address.to_string());
         command
     }

@@ -110,7 +110,11 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
     let metrics = current_metrics(status);
     let lags = metrics.lines().filter(|line| line.starts_with("stratalog_cursor_lag_records"));
     let lags: Vec<u64> = lags.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect();
-    assert_eq!((lags.len() as u64, lags.iter().sum()), (count.min(201), 3 * (count - 1)));
+    assert_eq!((lags.len() as u64, lags.iter().sum()), ((count + 1).min(201), 3 * (count - 1)));
+    // A cursor that waits at a deletion has lost nothing.
+    service.ingest.submit_embedding(ids[0], &OperationRecord::delete("a")).unwrap();
+    wait_for_metric(status, "cursor_lag_records{name=\"indexer\"}", 2 * (count - 1) + 1);
+    assert_eq!(status_json(status)["cursors"]["indexer"]["lost_records"], 0);
 
     let id = new_id();
     service.push(&id, 7).await.unwrap();
@@ -216,7 +220,8 @@ async fn waiting_deletion_is_lag_until_it_is_delivered() {
     let service = TestServer::with_config(enable_status).await;
     let status = service.status_address.unwrap();
     let client = connect(service.address);
-    let subscribe = || client.subscribe_all(stratalog::Start::cursor("indexer"), |_, _| Ok(())).unwrap();
+    let options = || SubscribeOptions::from(Start::cursor("indexer")).on_delete(|_| Ok(()));
+    let subscribe = || client.subscribe_all(options(), |_, _| Ok(())).unwrap();
     let last = client.submit_embedding("acme", &OperationRecord::add("a")).unwrap();
     subscribe().wait_for("acme", last, None).unwrap();
     client.delete_log("acme").unwrap();

@@ -31,7 +31,7 @@ fn missing_log_is_created_with_a_warning() {
 fn missing_log_is_refused_until_it_is_created() {
     let log = TestLog::new();
     let mut command = Daemon::command(&log);
-    command.env("STRATALOG_CREATE_LOG", "false");
+    command.env_remove("STRATALOG_CREATE_LOG");
     // A volume that is not mounted leaves either nothing or an empty mount point.
     // A cleanup can also miss the files that hold no records.
     for path in ["", "lost+found", "LOCK", "stratalog.ages", "checkpoint-0", ""] {
@@ -63,7 +63,7 @@ fn blocked_output_stops_neither_requests_nor_shutdown() {
     let address = std::net::TcpListener::bind(private_address()).unwrap().local_addr().unwrap();
     let mut command = Command::new(STRATALOGD);
     command.args(["--listen", &address.to_string()]).args(log.arguments()).env("STRATALOG_DRAIN_MS", "0");
-    command.stdout(OwnedFd::from(stream.try_clone().unwrap())).stderr(OwnedFd::from(stream));
+    command.envs(CREATE_LOG).stdout(OwnedFd::from(stream.try_clone().unwrap())).stderr(OwnedFd::from(stream));
     let daemon = Daemon(command.spawn().unwrap());
     connect(address).submit_embedding(testkit::stream(1), &OperationRecord::delete("a")).unwrap();
     daemon.terminate();
@@ -77,7 +77,7 @@ fn output_beyond_the_file_size_limit_is_counted() {
     stderr.as_file().set_len(1 << 30).unwrap();
     let mut command = Command::new("sh");
     command.args(["-c", r#"ulimit -f 1000000 && exec "$@""#, "sh", STRATALOGD]).args(log.arguments());
-    command.args(["--listen", "127.0.0.1:0", "--status-listen", "127.0.0.1:0"]);
+    command.args(["--listen", "127.0.0.1:0", "--status-listen", "127.0.0.1:0"]).envs(CREATE_LOG);
     command.stderr(fs::File::options().append(true).open(&stderr).unwrap());
     let (daemon, suffix) = Daemon::spawn_until(&mut command, "status page: http://");
     let status = suffix.trim_end_matches('/').parse().unwrap();

@@ -14,7 +14,8 @@ const SEGMENT: &str = "00000000000000000001.segment";
 
 fn start(sandbox: &Sandbox) -> (Daemon, Ingest) {
     let mut command = sandbox.command("--listen 127.0.0.1:0");
-    let (daemon, address) = Daemon::spawn(command.env("STRATALOG_DIRECTORY", sandbox.path("log")));
+    let (daemon, address) =
+        Daemon::spawn(command.env("STRATALOG_DIRECTORY", sandbox.path("log")).envs(CREATE_LOG));
     (daemon, connect(address))
 }
 
@@ -66,7 +67,11 @@ fn remote_snapshot_is_private_and_verified() {
 
 /// Returns the error with which the daemon refuses to start in `directory`.
 fn startup_error(sandbox: &Sandbox, directory: &str) -> String {
-    let output = sandbox.command(&format!("--listen 127.0.0.1:0 --dir {directory}")).output().unwrap();
+    let output = sandbox
+        .command(&format!("--listen 127.0.0.1:0 --dir {directory}"))
+        .envs(CREATE_LOG)
+        .output()
+        .unwrap();
     assert!(!output.status.success());
     String::from_utf8(output.stderr).unwrap()
 }
@@ -95,6 +100,7 @@ fn volume_with_a_hidden_entry_needs_the_subdirectory_that_the_image_uses() {
 
     let mut words = include_str!("../../../../docs/deploy/Containerfile").split_whitespace();
     let directory = words.find_map(|word| word.strip_prefix("STRATALOG_DIRECTORY=/")).unwrap();
+    assert!(sandbox.command(&format!("create --log {directory}")).output().unwrap().status.success());
     let (_daemon, address) =
         Daemon::spawn(&mut sandbox.command(&format!("--listen 127.0.0.1:0 --dir {directory}")));
     submit_500(&connect(address));

@@ -130,7 +130,9 @@ impl ControlTracker {
     pub(super) fn reset_cursors(&mut self) -> Vec<(CursorKey, Point, Point)> {
         let purged = |stream| self.state.purge_point(&stream).unwrap_or_default();
         let cursors = self.state.cursors().map(|(id, name, from)| ((id, name.to_owned()), from, purged(id)));
-        let reset: Vec<_> = cursors.filter(|(key, from, to)| self.is_stale(key) && from != to).collect();
+        // The purge point is past a waiting deletion.
+        let may_move = |key: &CursorKey| self.is_stale(key) && !self.state.deletion_waits(&key.0, &key.1);
+        let reset: Vec<_> = cursors.filter(|(key, from, to)| may_move(key) && from != to).collect();
         for ((stream, name), _, to) in reset.iter().cloned() {
             // The lost record may have had any generation, so choose the one furthest from the last known.
             let generation = self.state.cursor_generation(&stream, &name).unwrap_or(0) ^ (1 << 31);
@@ -160,6 +162,15 @@ mod tests {
 
     fn cursor(controls: &ControlTracker, name: &str) -> Option<u64> {
         controls.state.cursor(&STREAM, name).map(|point| point.seq)
+    }
+
+    #[test]
+    fn cursor_is_not_reset_past_a_deletion() {
+        let mut controls = ControlTracker::default();
+        controls.apply(10, &Control::Delete { stream: STREAM, upto: point(4) });
+        controls.apply(11, &advance("a", 0));
+        controls.mark_lost(14);
+        assert_eq!((controls.reset_cursors().len(), cursor(&controls, "a")), (0, Some(0)));
     }
 
     #[test]

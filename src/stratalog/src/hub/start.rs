@@ -38,7 +38,7 @@ impl Range<'_> {
         &self,
         log: &dyn AnyLog,
         stream: StreamId,
-        on_new_cursor: impl FnOnce(&str, u64),
+        on_new_cursor: impl Fn(&str, u64),
     ) -> Result<(SeqId, Option<Hold>)> {
         let mut after = self.resolve(log, stream)?;
         if !self.allow_unsynced {
@@ -67,11 +67,11 @@ fn check_start(log: &dyn AnyLog, stream: StreamId, start: SeqId, skip_purged: bo
 }
 
 /// Returns the cursor's position, or the purge point for a new cursor. Fails if retention has purged past the
-/// cursor, unless the consumer will skip those records.
+/// cursor, unless the consumer will skip those records, and if a deletion blocks it.
 fn cursor_start(log: &dyn AnyLog, stream: StreamId, name: &str, skip_purged: bool) -> Result<SeqId> {
     // The purge point is read first, because another consumer may advance the cursor and purge in between.
     let purged = log.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id);
-    match log.cursor_state(stream, name)?.cursor {
+    match ClaimedCursor::new(log, stream, name).unblocked_state()?.cursor {
         Some(cursor) if cursor.seq_id >= purged || skip_purged => Ok(cursor.seq_id),
         Some(cursor) => log.check_not_purged(stream, cursor.seq_id).map(|()| cursor.seq_id),
         None if log.is_read_only() => {

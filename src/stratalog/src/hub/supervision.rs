@@ -50,12 +50,14 @@ pub(crate) struct OpenedCursor {
     pub(crate) invalidations: u64,
     /// Whether the cursor was found at the deletion that precedes that incarnation.
     pub(crate) is_at_deletion: bool,
+    /// Whether that deletion [blocks](crate::log::CursorState::is_blocked) the cursor.
+    pub(crate) is_blocked: bool,
     /// Whether the subscription starts with the deletion hook, as it does at a deletion and if its consumer has asked.
     pub(crate) calls_hook: bool,
     /// Whether the stream has had no record since, so that nothing follows the deletion.
     pub(crate) is_deleted: bool,
-    /// The error that stops the subscription once it has called that hook.
-    pub(crate) overrun: Option<Error>,
+    /// The error that stops the subscription once it has called that hook, or because it has none.
+    pub(crate) stop: Option<Error>,
 }
 
 impl OpenedCursor {
@@ -65,7 +67,10 @@ impl OpenedCursor {
         if !allow_unsynced {
             log.sync_through(*seq_id)?;
         }
-        Ok((*seq_id, Some(ClaimedCursor::new(log, *stream, name).adopt(self.generation))))
+        let claim = ClaimedCursor::new(log, *stream, name);
+        let hold = claim.adopt(self.generation);
+        claim.set_awaits_hook(self.is_blocked);
+        Ok((*seq_id, Some(hold)))
     }
 }
 
@@ -169,11 +174,12 @@ fn pass_deletion(
     subscription.incarnation.check(log).map_err(|error| handle_read_error(subscription, task, error))?;
     if let Some(hook) = &task.on_delete {
         call_user_code("the deletion hook", || hook.0(&subscription.collection_key()))?;
+        ClaimedCursor::new(log, subscription.stream, &opened.cursor.name).set_awaits_hook(false);
         task.on_delete = None;
         task.attempts = 0;
         subscription.end_failures();
     }
-    if let Some(error) = &opened.overrun {
+    if let Some(error) = &opened.stop {
         subscription.record_stop(error, error.to_string());
         return Err(Outcome::Terminated(Termination::Stopped));
     }

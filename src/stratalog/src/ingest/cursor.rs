@@ -17,7 +17,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A handle to a named cursor, created by [`Collection::cursor`]. See [`Collection`] for an example.
 ///
 /// A cursor durably stores how far a consumer has processed a collection. Purges never pass it. Methods list
-/// only the errors that are not [common to all](super::Ingest#errors).
+/// only the errors that are not [common to all](super::Ingest#errors). Those that open or move the cursor fail with
+/// [`Error::Deleted`] while it has yet to [pass a deletion](Self::skip_deletion).
 #[derive(Debug, Clone)]
 pub struct CollectionCursor {
     collection: Collection,
@@ -34,7 +35,7 @@ impl CollectionCursor {
     /// Returns the cursor's position, or `None` if it does not exist.
     pub fn get(&self) -> Result<Option<Cursor>> {
         Ok(crate::ingest::backend::cursor_state(
-            self.collection.ingest.backend()?,
+            self.collection.backend()?,
             self.collection.id(),
             &self.name,
         )?
@@ -48,6 +49,21 @@ impl CollectionCursor {
     /// pull consumers open their cursor themselves.
     pub fn open(&self) -> Result<Cursor> {
         let (cursor, hold) = self.claim()?.open().map_err(|error| error.named(&self.collection.name))?;
+        *self.hold.lock() = Some(hold);
+        Ok(cursor)
+    }
+
+    /// Takes the cursor past its collection's deletion, and then [opens](Self::open) it.
+    ///
+    /// A cursor outlives a deletion. Until this is called, using it fails with [`Error::Deleted`], so that a new collection of the same
+    /// name cannot inherit what the consumer has stored of the old one. Erase that first. The cursor then continues as a new one
+    /// would, at the oldest record. If its consumer is gone for good, [`remove`](Self::remove) it instead.
+    ///
+    /// A consumer of [all collections](super::Ingest::subscribe_all) that has stopped at the deletion continues by itself. One that
+    /// has an [`on_delete`](crate::SubscribeOptions::on_delete) hook does not need this call, and runs its hook regardless.
+    pub fn skip_deletion(&self) -> Result<Cursor> {
+        let (cursor, hold) =
+            self.claim()?.skip_deletion().map_err(|error| error.named(&self.collection.name))?;
         *self.hold.lock() = Some(hold);
         Ok(cursor)
     }
@@ -78,7 +94,7 @@ impl CollectionCursor {
     pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
         let ingest = &self.collection.ingest;
         let id = self.collection.id();
-        ingest.0.backend.check_open()?;
+        self.collection.backend()?;
         crate::log::metadata::claims::advance_async(
             ingest.pool(),
             ingest.0.hub.log.clone(),
@@ -117,6 +133,7 @@ impl CollectionCursor {
 
     /// Counts the records after the cursor, or all unpurged records if it does not exist.
     pub fn backlog(&self) -> Result<u64> {
+        self.collection.name.check()?;
         let Peek { log_offsets, cursor, .. } =
             self.collection.ingest.admin().peek(self.collection.id(), &self.name)?;
         Ok(log_offsets.end.0.saturating_sub(log_offsets.start.max(cursor.unwrap_or_default().next()).0))
@@ -158,6 +175,7 @@ impl CollectionCursor {
         deadline: Option<Instant>,
         condition: impl Fn() -> bool,
     ) -> Result<bool> {
+        self.collection.name.check()?;
         let Collection { ingest, name, .. } = &self.collection;
         let mut interval = MIN_POLL_INTERVAL;
         let mut first_life = None;
@@ -223,7 +241,7 @@ impl CollectionCursor {
 
     fn claim(&self) -> Result<ClaimedCursor<'_>> {
         let ingest = &self.collection.ingest;
-        ingest.0.backend.check_open()?;
+        self.collection.backend()?;
         Ok(ClaimedCursor::new(ingest.any_log(), self.collection.id(), &self.name))
     }
 }

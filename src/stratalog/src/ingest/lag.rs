@@ -89,23 +89,40 @@ fn list_deletions<'a>(
     cursors: &'a [Cursor],
     is_listed: impl Fn(StreamId) -> bool,
 ) -> Result<Vec<Lag<'a>>> {
-    let log_wide = cursors.iter().filter(|cursor| cursor.stream == StreamId::ALL);
-    let log_wide: HashSet<_> = log_wide.map(|cursor| &cursor.name).collect();
-    let unlisted = cursors.iter().filter(|cursor| {
-        cursor.log_offset > LogOffset(0) && log_wide.contains(&cursor.name) && !is_listed(cursor.stream)
-    });
-    // A collection is also missing from the list if it has been created since.
-    let ids = BTreeSet::from_iter(unlisted.clone().map(|cursor| cursor.stream));
-    let requests: Vec<_> = ids.into_iter().map(PageRequest::status).collect();
-    let mut statuses = HashMap::new();
+    let log_wide = log_wide_names(cursors);
+    let unlisted =
+        cursors.iter().filter(|cursor| log_wide.contains(&*cursor.name) && !is_listed(cursor.stream));
+    let waiting = waiting_deletions(backend, unlisted, &log_wide, &[])?;
+    Ok(waiting.into_iter().map(Lag::of_deletion).collect())
+}
+
+/// Returns the names of the log-wide cursors among `cursors`.
+pub(super) fn log_wide_names(cursors: &[Cursor]) -> HashSet<&str> {
+    cursors.iter().filter(|cursor| cursor.stream == StreamId::ALL).map(|cursor| &*cursor.name).collect()
+}
+
+/// Implements [`IngestAdmin::waiting_deletions`](super::admin::IngestAdmin::waiting_deletions).
+pub(super) fn waiting_deletions<'a>(
+    backend: &dyn Backend,
+    cursors: impl Iterator<Item = &'a Cursor> + Clone,
+    log_wide: &HashSet<&str>,
+    known: &[CollectionInfo],
+) -> Result<Vec<&'a Cursor>> {
+    let cursors = cursors.filter(|cursor| cursor.stream != StreamId::ALL);
+    let mut statuses: HashMap<_, _> = known.iter().map(|info| (info.id, info.status.clone())).collect();
+    let ids = cursors.clone().map(|cursor| cursor.stream).filter(|id| !statuses.contains_key(id));
+    let requests: Vec<_> = BTreeSet::from_iter(ids).into_iter().map(PageRequest::status).collect();
     for page in answer_all(&requests, |list| backend.read_many(list, PageLimits::SCAN))? {
         let CollectionInfo { id, status, .. } = page?.collection;
         statuses.insert(id, status);
     }
-    let is_at_deletion = |cursor: &&Cursor| {
-        statuses.get(&cursor.stream).is_some_and(|status| status.is_deleted_at(cursor.log_offset))
+    let waits = |cursor: &&Cursor| {
+        let is_log_wide = log_wide.contains(&*cursor.name);
+        statuses
+            .get(&cursor.stream)
+            .is_some_and(|status| status.deletion_waits(cursor.log_offset, is_log_wide))
     };
-    Ok(unlisted.filter(is_at_deletion).map(Lag::of_deletion).collect())
+    Ok(cursors.filter(waits).collect())
 }
 
 /// Returns the oldest lags of each log-wide cursor in the collections that lack a cursor of its name.

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use crate::log::metadata::cursors::deletion_waits;
 use crate::{Cursor, LogOffset, PurgePoint, SeqId, StreamId, StreamName, SubscriptionStatus};
 
 /// The status of a collection.
@@ -58,8 +59,19 @@ impl CollectionStatus {
         self.log_offsets.start.previous().0.saturating_sub(self.last_deleted.0)
     }
 
-    /// Returns whether a deletion has removed the record at `log_offset`. A log-wide cursor that is at such a record belongs
-    /// to a consumer that has yet to learn of the deletion.
+    /// Returns whether the consumer of a cursor at the log offset `cursor` has yet to learn of the last deletion.
+    pub(crate) fn deletion_waits(&self, cursor: LogOffset, is_log_wide: bool) -> bool {
+        deletion_waits(cursor, self.last_deleted, is_log_wide)
+    }
+
+    /// Counts the records after the log offset `cursor` that have been purged. Deleted ones are not lost.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lost_records(&self, cursor: LogOffset) -> u64 {
+        self.log_offsets.start.previous().0.saturating_sub(cursor.max(self.last_deleted).0)
+    }
+
+    /// Returns whether a deletion has removed the record at `log_offset`.
     #[doc(hidden)]
     #[must_use]
     pub fn is_deleted_at(&self, log_offset: LogOffset) -> bool {
@@ -105,7 +117,7 @@ impl CollectionInfo {
 
     /// Returns the collection with its stored name, unless it has never held a record or is deleted.
     pub(crate) fn existing_name(&self) -> Option<StreamName> {
-        self.status.exists().then(|| self.name.clone().map_or(self.id.into(), StreamName::verbatim))
+        self.status.exists().then(|| StreamName::stored(self.id, self.name.clone()))
     }
 }
 

@@ -62,7 +62,7 @@ pub trait Producer: Send + Sync {
     /// Fails if the purge cannot be committed.
     fn purge_log(&self, collection: StreamName) -> Result<Option<PurgePoint>>;
 
-    /// Deletes a collection with its cursors, attributes and name. Later records continue its SeqIds and log offsets.
+    /// Deletes a collection with its attributes and name. Later records continue its SeqIds and log offsets.
     ///
     /// # Errors
     /// Fails if the deletion cannot be committed.

@@ -4,8 +4,6 @@
 //! records, except for the last batch of each stream. With thousands of streams, most batches are the last of theirs, so
 //! a frame is read only if the answer depends on it.
 
-use std::cmp::Reverse;
-
 use super::usage::{LiveBatch, LiveRanges, SegmentUsage, end_of_run};
 use super::view::Frame;
 use super::{OpenSegment, SegmentIndex, View};
@@ -14,15 +12,6 @@ use crate::format::control::Point;
 use crate::format::index::{Entries, IndexEntry, Run};
 use crate::format::{DATA_START, RECORD_ENTRY_BYTES};
 use crate::ids::StreamId;
-
-/// The typical minimum size of a frame with one control record and a short name.
-const CONTROL_FRAME_BYTES: u64 = 112;
-
-/// The number of frames that may be read in vain to find the control frames after them.
-const MAX_CONTROL_READS: u64 = 64;
-
-/// Finding this many bytes of control frames is worth reading a frame.
-const BYTES_PER_CONTROL_READ: u64 = 4 << 10;
 
 /// A batch as the index describes it.
 #[derive(Debug, Clone, Copy)]
@@ -41,21 +30,6 @@ struct BatchUsage {
     is_draining: bool,
     /// The size of the dead records at the start of a live batch.
     purged_bytes: u64,
-}
-
-/// The frames between two entries of the index, of which the last batch is live.
-struct Span {
-    last: IndexedBatch,
-    end_position: u64,
-    /// A low estimate of the size of the control frames.
-    control_bytes: u64,
-}
-
-impl Span {
-    /// Returns the size of the last batch together with the frames that follow it.
-    fn tail_bytes(&self) -> u64 {
-        self.end_position.saturating_sub(self.last.position)
-    }
 }
 
 /// A copy of a segment's index from some position on, which later appends do not change.
@@ -269,68 +243,48 @@ impl<'a> Batches<'a> {
         let position_of =
             |index: usize| measured.get(index).map_or(self.end_position, |next| next.batch.position);
         usage.dead_bytes = position_of(0).saturating_sub(DATA_START);
+        let may_have_controls = self.may_precede_controls(&measured);
+        let mut view = View::random_access();
         for (index, BatchUsage { batch, is_live, is_draining, purged_bytes }) in measured.iter().enumerate() {
-            // This includes the control frames that follow the batch.
+            // This includes the frames that follow the batch.
             let bytes = position_of(index + 1).saturating_sub(batch.position);
-            let live_bytes = if *is_live { bytes.saturating_sub(*purged_bytes) } else { 0 };
+            let mut live_bytes = 0;
+            if *is_live {
+                // Whatever follows a corrupt or unreadable batch counts as live.
+                let own = may_have_controls[index].then(|| self.frame_bytes(&mut view, *batch)).flatten();
+                live_bytes = own.map_or(bytes, |own| own.min(bytes)).saturating_sub(*purged_bytes);
+                usage.add_live_extent(batch.position..batch.position + bytes);
+            }
             usage.live_bytes += live_bytes;
             usage.dead_bytes += bytes - live_bytes;
             usage.draining_bytes += if *is_draining { live_bytes } else { 0 };
-            if *is_live {
-                usage.add_live_extent(batch.position..batch.position + bytes);
-            }
         }
-        let control_bytes = self.live_control_bytes(&measured).min(usage.live_bytes);
-        usage.live_bytes -= control_bytes;
-        usage.dead_bytes += control_bytes;
         Ok(usage)
     }
 
-    /// Returns a low estimate of the control frames that follow live batches. `measured` is in order of position.
-    ///
-    /// The index does not show how large they are, so this reads the batches that may hide the most, for as long as that
-    /// pays off.
-    fn live_control_bytes(&self, measured: &[BatchUsage]) -> u64 {
-        let mut spans = self.spans_with_controls(measured);
-        let estimate: u64 = spans.iter().map(|span| span.control_bytes).sum();
-        spans.retain(|span| span.tail_bytes() >= BYTES_PER_CONTROL_READ);
-        spans.sort_unstable_by_key(|span| Reverse(span.tail_bytes()));
-        let mut found = 0;
-        for (reads, span) in (0..).zip(spans) {
-            if reads >= MAX_CONTROL_READS + found / BYTES_PER_CONTROL_READ {
-                break;
-            }
-            // Whatever follows a corrupt or unreadable batch counts as live.
-            if let Ok(Ok(header)) = self.segment.header_at(&mut View::random_access(), span.last.position) {
-                found += span.tail_bytes().saturating_sub(header.frame_bytes() + span.control_bytes);
-            }
-        }
-        estimate + found
+    /// Reads the size of `batch`. Small neighbors share a read of `view`.
+    fn frame_bytes(&self, view: &mut View, batch: IndexedBatch) -> Option<u64> {
+        let header = self.segment.header_at(view, batch.position).ok()?.ok()?;
+        view.skip_records_of(&header);
+        Some(header.frame_bytes())
     }
 
-    /// Returns the spans that may have control frames, because their batches may not use all of their SeqIds.
-    fn spans_with_controls(&self, mut measured: &[BatchUsage]) -> Vec<Span> {
-        let mut spans = Vec::new();
+    /// Returns whether control frames may follow each of `measured`, which is in order of position.
+    ///
+    /// Control records use SeqIds, so there are none between two entries of the index whose batches use all of them.
+    fn may_precede_controls(&self, measured: &[BatchUsage]) -> Vec<bool> {
+        let mut found = Vec::with_capacity(measured.len());
         for index in 0..self.entries.len() {
-            let (first_seq, start) = self.entry_or_end(index);
+            let (first_seq, _) = self.entry_or_end(index);
             let (end_seq, end) = self.entry_or_end(index + 1);
-            let (batches, rest) =
-                measured.split_at(measured.partition_point(|next| next.batch.position < end));
-            measured = rest;
-            let Some(last) = batches.last().filter(|last| last.is_live) else { continue };
-            let min_records = batches.iter().map(|usage| usage.batch.records.unwrap_or(1));
+            let rest = measured.get(found.len()..).unwrap_or_default();
+            let batches = rest.iter().take_while(|next| next.batch.position < end);
+            let min_records = batches.clone().map(|usage| usage.batch.records.unwrap_or(1));
             let other_seqs = min_records.fold(end_seq.saturating_sub(first_seq), u64::saturating_sub);
-            if other_seqs == 0 {
-                continue;
-            }
-            // A skip starts a segment, so only a compacted one has SeqIds that belong to no frame.
-            let are_controls =
-                !self.segment.header.compacted && batches.iter().all(|usage| usage.batch.records.is_some());
-            let controls = if are_controls { other_seqs } else { 0 };
-            let control_bytes = controls.saturating_mul(CONTROL_FRAME_BYTES).min(end.saturating_sub(start));
-            spans.push(Span { last: last.batch, end_position: end, control_bytes });
+            found.extend(batches.map(|_| other_seqs > 0));
         }
-        spans
+        found.resize(measured.len(), true);
+        found
     }
 }
 

@@ -98,8 +98,8 @@ pub(crate) struct LiveBatch {
 /// The amount of live and dead data in a segment.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentUsage {
-    /// Bytes of the frames with at least one live record, without the dead records that they start with. Short runs of
-    /// control frames between them are only estimated, and may partly count as live.
+    /// Bytes of the frames with at least one live record, without the dead records that they start with. The witness of
+    /// a batch may count as part of it.
     pub(crate) live_bytes: u64,
     /// The file positions of those frames and of the control frames that follow them, in ascending order.
     pub(crate) live_extents: Vec<Range<u64>>,

@@ -61,9 +61,25 @@ impl StreamCursor {
     ///
     /// # Errors
     ///
-    /// Fails if the name is invalid, and returns any error of [`Stream::append`].
+    /// Fails if the name is invalid, and with [`Error::Deleted`] if the cursor has yet to [pass a deletion](Self::skip_deletion).
+    /// Also returns any error of [`Stream::append`].
     pub fn open(&self) -> Result<Cursor> {
         let (cursor, hold) = self.claim()?.open().map_err(|error| error.named(&self.stream.name))?;
+        *self.hold.lock() = Some(hold);
+        Ok(cursor)
+    }
+
+    /// Takes the cursor past its stream's deletion, and then [opens](Self::open) it.
+    ///
+    /// A cursor outlives a deletion. Until this is called, using it fails with [`Error::Deleted`], so that a new stream of the same
+    /// name cannot inherit what the consumer has stored of the old one. Erase that first. The cursor then continues as a new one
+    /// would, at the oldest record. If its consumer is gone for good, [`remove`](Self::remove) it instead.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid, and returns any error of [`Stream::append`].
+    pub fn skip_deletion(&self) -> Result<Cursor> {
+        let (cursor, hold) = self.claim()?.skip_deletion().map_err(|error| error.named(&self.stream.name))?;
         *self.hold.lock() = Some(hold);
         Ok(cursor)
     }
@@ -77,8 +93,14 @@ impl StreamCursor {
     /// [`Error::CursorNotFound`] if it is missing.
     pub fn read(&self) -> Result<Reader> {
         let missing = || Error::CursorNotFound { stream: self.stream.name.clone(), name: self.name.clone() };
-        let cursor =
-            if self.stream.engine().is_read_only() { self.get().ok_or_else(missing) } else { self.open() };
+        let cursor = if self.stream.engine().is_read_only() {
+            self.stream.name.check()?;
+            let state =
+                ClaimedCursor::new(self.stream.engine(), self.stream.id, &self.name).unblocked_state();
+            state.map_err(|error| error.named(&self.stream.name))?.cursor.ok_or_else(missing)
+        } else {
+            self.open()
+        };
         self.stream.read_offsets(cursor?.log_offset.next()..)
     }
 
@@ -94,6 +116,7 @@ impl StreamCursor {
     /// * [`Error::CursorReset`] if the cursor was rolled back and has not been [opened](Self::open) since,
     ///   which also applies after a restart, or if it was removed under a consumer. Drop the subscriptions, pull
     ///   consumers and other cursor handles that opened it earlier, and open it again.
+    /// * [`Error::Deleted`] if the cursor has yet to [pass a deletion](Self::skip_deletion).
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
     /// * Any error of [`Stream::append`].
@@ -137,6 +160,7 @@ impl StreamCursor {
     /// afterwards. That never undoes a later advance, rollback or removal.
     #[cfg(feature = "async")]
     pub async fn advance_async(&self, to: SeqId) -> Result<Cursor> {
+        self.stream.name.check()?;
         self.stream.engine().check_process()?;
         let engine = self.stream.log.engine.clone();
         let pool = &self.stream.log.async_appends.pool;
@@ -153,6 +177,7 @@ impl StreamCursor {
     ///
     /// * [`Error::CursorNotFound`] if the cursor does not exist.
     /// * [`Error::CursorDirection`] if `to` is ahead of the cursor.
+    /// * [`Error::Deleted`] if the cursor has yet to [pass a deletion](Self::skip_deletion).
     /// * [`Error::Purged`] if `to` is before the purge point.
     /// * Any error of [`Stream::append`].
     pub fn rollback(&self, to: SeqId) -> Result<Cursor> {
@@ -179,6 +204,7 @@ impl StreamCursor {
     }
 
     fn claim(&self) -> Result<ClaimedCursor<'_>> {
+        self.stream.name.check()?;
         self.stream.engine().appender.check_running()?;
         Ok(ClaimedCursor::new(self.stream.engine(), self.stream.id, &self.name))
     }

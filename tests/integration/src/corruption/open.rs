@@ -219,7 +219,8 @@ fn removed_lock_file_is_recreated_and_excludes_writers() {
 fn replaced_lock_file_blocks_segments_and_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
     let lock = dir.path().join("LOCK");
-    let log = options().open(dir.path()).unwrap();
+    // A checkpoint in the background would leave the one below nothing to write.
+    let log = options().maintenance(stratalog::Maintenance::Caller).open(dir.path()).unwrap();
     append(&log, 0);
     fs::rename(&lock, dir.path().join("LOCK.old")).unwrap();
     fs::write(&lock, "12345\n").unwrap();

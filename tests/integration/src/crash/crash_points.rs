@@ -25,6 +25,7 @@ enum Step {
     Advance(u64, u64),
     Purge(u64, u64),
     Delete(u64),
+    RemoveCursor(u64),
     Checkpoint,
     Compact,
     /// Appends one record of the given size to each stream, in a single group commit.
@@ -100,6 +101,7 @@ const SHARED_GAPS: &[Step] = &[
     Step::Append(0, 2, 600),
     Step::Kill,
     Step::Delete(0),
+    Step::RemoveCursor(0),
     Step::ContinueBoth([50, 900]),
     Step::AppendPair(30, 600),
 ];
@@ -263,6 +265,10 @@ fn run(program: &[Step], call: u64) -> Run {
                 log.stream(stream(n.into())).delete().unwrap();
                 let last_offset = state.last_offset.get(&n).copied().unwrap();
                 state.purge(n, last_offset);
+                state.cursors.entry(n).and_modify(|offset| *offset = 0);
+            }
+            Step::RemoveCursor(n) => {
+                log.stream(stream(n.into())).cursor("reader").remove().unwrap();
                 state.cursors.remove(&n);
             }
             Step::Checkpoint => log.checkpoint().unwrap(),

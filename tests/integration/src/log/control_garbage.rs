@@ -1,7 +1,7 @@
 //! Tests that control records, which can be repeated without an append, do not accumulate in a log that is never purged.
 
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{CompactOptions, Log, LogOffset, Options, Record, Retention, SeqId, StreamId};
+use stratalog::{CompactOptions, Log, LogOffset, Maintenance, Options, Record, Retention, SeqId, StreamId};
 use testkit::clock::ClockedStorage;
 use testkit::{
     assert_clean, batch, file_size, manual_options, open, open_follower, read_all, segment_names, stream,
@@ -190,4 +190,56 @@ fn log_with_few_control_records_needs_no_checkpoint() {
     }
     ["checkpoint-0", "checkpoint-1"].into_iter().for_each(|name| storage.remove(name).unwrap());
     assert_eq!(open(&options(), &storage).stream(stream(19)).read(..).unwrap().count(), 3_000);
+}
+
+/// Runs a log of 2,000 tenants that gets one small record a minute, and as many bytes of renewals as a holder writes.
+fn run_quiet_tenants(log: &Log, storage: &ClockedStorage, days: u64) {
+    for minute in 0..days * 24 * 60 {
+        log.stream(stream(u128::from(minute % 2_000))).append(batch(minute, 1, 100)).unwrap();
+        let end = log.stats().commits.bytes + 3_600;
+        while log.stats().commits.bytes < end {
+            renew(log, 0);
+        }
+        storage.advance(60_000_000);
+        if minute % 10 == 0 {
+            log.run_maintenance().unwrap();
+        }
+    }
+}
+
+/// Each tenant's records are less than 4 KiB from another's, which once hid the control frames between them.
+fn check_quiet_tenants(days: u64) {
+    let storage = ClockedStorage::at(0);
+    let log = open(&Options::new().maintenance(Maintenance::Caller).max_disk_bytes(16 << 20), &storage);
+    run_quiet_tenants(&log, &storage, days);
+    assert_eq!(read_all(&log).len() as u64, days * 24 * 60);
+    log.close().unwrap();
+    assert_clean(&storage);
+}
+
+#[test]
+fn renewals_between_quiet_tenants_fit_a_disk_limit() {
+    check_quiet_tenants(4);
+}
+
+#[test]
+#[ignore = "slow; run by .ci/run extended"]
+fn renewals_between_quiet_tenants_fit_a_disk_limit_exhaustive() {
+    check_quiet_tenants(31);
+}
+
+#[test]
+fn existing_renewals_between_quiet_tenants_are_reclaimed() {
+    let storage = ClockedStorage::at(0);
+    let log = open(&manual_options().compact_in_background(None), &storage);
+    run_quiet_tenants(&log, &storage, 1);
+    let records = read_all(&log);
+    log.close().unwrap();
+
+    let log = open(&options(), &storage);
+    let size = || segment_names(&storage).iter().map(|name| file_size(&storage, name)).sum::<u64>();
+    let before = size();
+    log.compact(&CompactOptions::new().min_garbage_bytes(SEGMENT_BYTES / 2)).unwrap();
+    assert!(size() < before / 5, "{before} bytes became {}", size());
+    assert_eq!(read_all(&log), records);
 }

@@ -1,11 +1,11 @@
-//! Tests that the files which maintenance creates are no more and no less accessible than those they replace.
+//! Tests that a new log is private, and that later files are no more and no less accessible than those they replace.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
 use stratalog::{CompactOptions, Log, check};
-use testkit::unprivileged::{NOBODY, set_mode};
+use testkit::unprivileged::{NOBODY, mode, set_mode};
 use testkit::{batch, files, manual_options, stream};
 
 fn write_two_streams(log: &Log) {
@@ -82,5 +82,44 @@ fn new_files_are_no_more_accessible_than_checkpoints() {
     write_two_streams(&log);
     for name in files(dir.path()).keys().filter(|name| *name != "LOCK") {
         assert_eq!(fs::metadata(dir.path().join(name)).unwrap().mode() & 0o7777, 0o600, "{name}");
+    }
+}
+
+fn assert_private(directory: &Path) {
+    assert_eq!(mode(directory), 0o700, "{}", directory.display());
+    for name in files(directory).keys() {
+        assert_eq!(mode(directory.join(name)), 0o600, "{name} in {}", directory.display());
+    }
+}
+
+#[test]
+fn new_logs_and_their_copies_are_private() {
+    let parent = tempfile::tempdir().unwrap();
+    let path = |name| parent.path().join(name);
+    let log = manual_options().open(path("log")).unwrap();
+    write_two_streams(&log);
+    log.snapshot(path("snapshot")).unwrap();
+    log.close().unwrap();
+    Log::restore(path("snapshot"), path("restored")).unwrap();
+    _ = check::repair(path("log"), path("repaired"), &mut |_| {}).unwrap();
+    ["log", "snapshot", "restored", "repaired"].map(path).iter().for_each(|path| assert_private(path));
+}
+
+#[test]
+fn existing_directory_keeps_its_mode_and_limits_that_of_the_files() {
+    for directory_mode in [0o700, 0o750, 0o755] {
+        let dir = tempfile::tempdir().unwrap();
+        set_mode(dir.path(), directory_mode);
+        // This shows what the umask lets through.
+        let probe = dir.path().join("probe");
+        fs::write(&probe, "").unwrap();
+        let expected = mode(&probe) & directory_mode;
+        fs::remove_file(probe).unwrap();
+
+        write_two_streams(&manual_options().open(dir.path()).unwrap());
+        assert_eq!(mode(dir.path()), directory_mode);
+        for name in files(dir.path()).keys() {
+            assert_eq!(mode(dir.path().join(name)), expected, "{name}");
+        }
     }
 }

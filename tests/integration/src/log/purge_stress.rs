@@ -22,7 +22,10 @@ fn purge_or_advance(log: &Log, rng: &mut Rng) {
             Ok(_) | Err(Error::CursorDirection { .. } | Error::Purged { .. }) => {}
             Err(error) => panic!("{error}"),
         },
-        _ if rng.u8(..10) == 0 => log.stream(id).delete().unwrap(),
+        _ if rng.u8(..10) == 0 => {
+            log.stream(id).delete().unwrap();
+            log.stream(id).cursor("c").skip_deletion().unwrap();
+        }
         _ => {}
     }
     // A purge never passes a cursor. Only this thread moves either, so the check does not race.

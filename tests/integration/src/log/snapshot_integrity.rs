@@ -234,17 +234,17 @@ fn assert_modes(directory: &Path, directory_mode: u32, file_mode: u32) {
 
 #[test]
 #[cfg(unix)] // Windows has no owner and mode bits.
-fn new_copy_inherits_permissions() {
+fn new_copy_has_a_private_directory_and_the_modes_of_the_files() {
     for (directory_mode, file_mode) in [(0o700, 0o600), (0o2770, 0o660)] {
         for fixture in Fixture::variants() {
             let Fixture { log, source, backup, .. } = &fixture;
             log.close().unwrap();
             set_modes(source, directory_mode, file_mode);
             Log::open_read_only(source).unwrap().snapshot(backup).unwrap();
-            assert_modes(backup, directory_mode, file_mode);
+            assert_modes(backup, 0o700, file_mode);
             let restored = source.with_file_name("restored");
             Log::restore(backup, &restored).unwrap();
-            assert_modes(&restored, directory_mode, file_mode);
+            assert_modes(&restored, 0o700, file_mode);
         }
     }
 }

@@ -82,7 +82,10 @@ fn tombstones_take_forty_bytes_and_keep_no_name() {
         log.stream(*id).cursor("tenant index").advance(log.committed()).unwrap();
         log.stream(*id).set_attribute("owner", b"tenant").unwrap();
     }
-    ids.iter().for_each(|id| log.stream(*id).delete().unwrap());
+    for id in &ids {
+        log.stream(*id).delete().unwrap();
+        log.stream(*id).cursor("tenant index").remove().unwrap();
+    }
     log.compact(&CompactOptions::new()).unwrap();
     (0..2).for_each(|_| log.checkpoint().unwrap());
     for size in checkpoints(&storage).iter().map(|name| read_file(&storage, name).len()) {
@@ -167,4 +170,32 @@ fn repair_does_not_warn_if_a_checkpoint_has_the_deletion() {
     let report = testkit::repair(&storage).unwrap();
     assert_eq!((report.warning(), report.lost_records()), (None, 0));
     assert!(!listed(&open(&manual_options(), &storage)).contains(&DELETED));
+}
+
+#[test]
+fn cursor_waits_at_a_deletion_in_every_copy_of_the_log() {
+    let parent = tempfile::tempdir().unwrap();
+    let path = |name| parent.path().join(name);
+    let log = manual_options().open(path("log")).unwrap();
+    for (id, is_recreated) in [(stream(1), false), (stream(2), true)] {
+        append(&log, id, 3);
+        log.stream(id).cursor("c").advance(log.committed()).unwrap();
+        log.stream(id).delete().unwrap();
+        if is_recreated {
+            append(&log, id, 1);
+        }
+    }
+    log.snapshot(path("snapshot")).unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
+    log.close().unwrap();
+    _ = stratalog::check::repair(path("log"), path("repaired"), &mut |_| {}).unwrap();
+    for name in ["log", "snapshot", "repaired"] {
+        assert_clean(&stratalog::storage::DiskStorage::existing(path(name)).unwrap());
+        let log = manual_options().open(path(name)).unwrap();
+        for id in [stream(1), stream(2)] {
+            let cursor = log.stream(id).cursor("c");
+            assert!(matches!(cursor.open(), Err(stratalog::Error::Deleted { .. })), "{name}");
+            assert_eq!(cursor.skip_deletion().unwrap().log_offset.0, 3, "{name}");
+        }
+    }
 }

@@ -86,7 +86,8 @@ pub(super) fn store_equals_the_log_after_deletions(backend: &mut dyn Backend) ->
     let mut ingest = Client::new(backend);
     let [store, control] = [(); 2].map(|()| Store::default());
     let subscribe = |ingest: &Ingest, purge| {
-        let control = control.subscribe_without_hook(ingest, from_cursor("control").purge(purge))?;
+        let ignore_deletions = from_cursor("control").purge(purge).on_delete(|_| Ok(()));
+        let control = control.subscribe_without_hook(ingest, ignore_deletions)?;
         Ok::<_, Error>((store.subscribe(ingest, from_cursor("c").purge(purge))?, control))
     };
     let mut model = Rows::new();
@@ -224,7 +225,7 @@ pub(super) fn waiting_deletion_counts_as_lag(backend: &mut dyn Backend) -> TestR
     (0..2).try_for_each(|_| ingest.collection("a").delete())?;
     let ingest = Client::restart(backend)?.unwrap_or(ingest);
 
-    assert_eq!(cursor_names(&ingest, "a"), ["c"]);
+    assert_eq!(cursor_names(&ingest, "a"), ["c", "plain"]);
     let [backlog] = ingest.backlogs("c", 1)?[..] else { panic!("expected one backlog") };
     assert_eq!((backlog.stream, backlog.records, backlog.first_log_offset.0), (StreamId::named("a"), 1, 3));
     assert_eq!((ingest.backlogs("c", 2)?, ingest.backlogs("plain", 1)?), (vec![], vec![]));
@@ -239,6 +240,8 @@ pub(super) fn waiting_deletion_counts_as_lag(backend: &mut dyn Backend) -> TestR
     let error = ingest.collection("a").continue_at(LogOffset(10)).unwrap_err();
     assert!(error.to_string().contains("has yet to learn of its deletion"), "{error}");
     assert!(ingest.retire_cursor("c")?);
+    assert!(ingest.collection("a").continue_at(LogOffset(10)).is_err());
+    assert!(ingest.collection("a").cursor("plain").remove()?);
     assert_eq!((ingest.backlogs("c", 1)?, ingest.status()?.cursors), (vec![], vec![]));
     Ok(ingest.collection("a").continue_at(LogOffset(10))?)
 }

@@ -92,7 +92,7 @@ impl<'a> Report<'a> {
         let may_have_gaps = args.collections && status.copy_of.is_some();
         let names = Names::of(&collections);
         let lags = log.admin().lags(&status.cursors, &collections)?;
-        let deletions = Deletions::find(&status.cursors, &collections, &lags);
+        let deletions = Deletions::find(log, &status.cursors, &collections)?;
         let mut log_wide_cursors = LogWideCursor::list(log, &status.cursors, &lags, &deletions, &names)?;
         LogWideCursor::add_leases(&mut log_wide_cursors, log, false)?;
         let bytes_over_limit = match log.log().zip(args.max_disk_bytes) {
@@ -122,15 +122,16 @@ impl<'a> Report<'a> {
     fn overrun_cursors(&self) -> Vec<OverrunCursor> {
         let overrun = |cursor: &Cursor| {
             let index = self.collections.binary_search_by_key(&cursor.stream, |entry| entry.id).ok()?;
-            let purged =
-                self.collections[index].status.purged.filter(|point| cursor.seq_id < point.seq_id)?;
+            let status = &self.collections[index].status;
+            let lost_records = status.lost_records(cursor.log_offset);
+            let purged = status.purged.filter(|_| lost_records > 0)?;
             Some(OverrunCursor {
                 collection: self.names.get(cursor.stream),
                 stream: cursor.stream.to_string(),
                 cursor: cursor.name.clone(),
                 seq_id: cursor.seq_id.0,
                 purged_to_seq_id: purged.seq_id.0,
-                lost_records: purged.log_offset.0.saturating_sub(cursor.log_offset.0),
+                lost_records,
             })
         };
         self.status.cursors.iter().filter_map(overrun).collect()

@@ -197,7 +197,9 @@ fn is_torn_line(text: &[u8]) -> bool {
 /// Opens or creates a file and locks it against other subscribers. Returns `None` if it is already locked.
 #[cfg(unix)]
 fn open_exclusive(path: &Path) -> io::Result<Option<File>> {
-    let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+    use std::os::unix::fs::OpenOptionsExt;
+
+    let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     // The caller rejects a device, which unrelated processes may have locked.
     if !file.metadata()?.is_file() {
         return Ok(Some(file));

@@ -28,8 +28,9 @@ pub(super) fn load_cursor(
     collection::check_not_chromas(log, stream, name)?;
     let (seq_id, log_offset) = purge_point(status);
     let stored = log.collection(stream).cursors()?.into_iter().find(|cursor| cursor.name == name);
-    if let Some(stored) = &stored {
-        check_not_at_deletion(log, stream, stored)?;
+    // Opening a cursor that exists changes nothing.
+    if stored.is_some() {
+        open_cursor(log, stream, name)?;
     }
     if stored.is_none() && status.purged_records() > 0 {
         let records = quantity(status.purged_records(), "purged record");
@@ -40,12 +41,11 @@ pub(super) fn load_cursor(
     Ok(stored.unwrap_or_else(|| Cursor::new(stream.id(), name, seq_id, log_offset)))
 }
 
-/// Refuses a cursor whose first advance would hide a deletion from the consumer of all collections that owns it.
-fn check_not_at_deletion(log: &Ingest, stream: &StreamName, cursor: &Cursor) -> Result<(), CliError> {
-    if collection::is_at_deletion(log, cursor)? {
-        return Err(collection::waiting_deletion(stream, &cursor.name).help("use another cursor"));
-    }
-    Ok(())
+fn open_cursor(log: &Ingest, stream: &StreamName, name: &str) -> Result<Cursor, CliError> {
+    log.collection(stream).cursor(name).open().map_err(|error| match error {
+        Error::Deleted { .. } => collection::waiting_deletion(stream, name).help(collection::SKIP_HELP),
+        error => error.into(),
+    })
 }
 
 fn purge_point(status: &CollectionStatus) -> (SeqId, LogOffset) {
@@ -61,13 +61,9 @@ pub(super) fn persist_cursor(
     last: Option<&LastRecord>,
 ) -> Result<(), CliError> {
     let name = &cursor.name;
-    let opened = log.collection(stream).cursor(name).open()?;
+    let opened = open_cursor(log, stream, name)?;
     if opened.seq_id < cursor.seq_id {
         return Err(Error::CursorReset { stream: stream.clone(), cursor: name.clone() }.into());
-    }
-    // A deletion may have moved the cursor since it was loaded. A later one makes the next advance fail.
-    if opened != *cursor {
-        check_not_at_deletion(log, stream, &opened)?;
     }
     let Some(last) = last.filter(|last| last.seq_id > opened.seq_id) else { return Ok(()) };
     match log.collection(stream).cursor(name).advance(last.seq_id) {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
@@ -70,7 +71,7 @@ class VectorStore(ABC):
         such as a filter, use the database's own client, as the documentation of each store's class shows.
 
         Args:
-            collection: The collection's name or ID.
+            collection: The collection's name, or its ID as a ``UUID`` or a ``CollectionKey``.
             query: A vector, or a text if the store has ``embed``.
             limit: The largest number of rows to return.
 
@@ -147,6 +148,11 @@ def check_standard_json(metadata: object) -> None:
 def row_key(collection: str, id: str) -> str:
     """Return a UUID for a row, which any database accepts as a key, and which needs no escaping in a filter."""
     return str(uuid5(UUID(collection), id))
+
+
+def create_private_directory(path: str) -> None:
+    """Create the directory of a local table before its database does, which would let every user read it."""
+    os.makedirs(path, 0o700, exist_ok=True)
 
 
 @contextmanager

@@ -20,7 +20,15 @@ from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
 from ._arguments import to_vector
 from ._embeddings import Embed
-from ._vector_store import Distance, Match, VectorStore, needs_extra, row_key, to_json
+from ._vector_store import (
+    Distance,
+    Match,
+    VectorStore,
+    create_private_directory,
+    needs_extra,
+    row_key,
+    to_json,
+)
 
 with needs_extra("lancedb"):
     import lancedb
@@ -114,6 +122,8 @@ class LanceDB(VectorStore):
         try:
             table = self._database.open_table(self._table)
         except ValueError:
+            if directory := self._directory():
+                create_private_directory(os.path.join(directory, f"{self._table}.lance"))
             table = self._database.create_table(self._table, schema=self._schema, exist_ok=True)
         if table.schema != self._schema:
             raise self._other_shape("the columns " + ", ".join(f"{field.name} {field.type}" for field in table.schema))
@@ -121,10 +131,14 @@ class LanceDB(VectorStore):
             table.create_index("key", config=BTree())
         return table
 
+    def _directory(self) -> str | None:
+        """Return the database's directory, if it is local."""
+        directory: str = self._database.uri.removeprefix("file://")
+        return None if "://" in directory else directory
+
     def _sync(self) -> None:
         """LanceDB does not sync its local files, so a power cut could otherwise lose rows whose records are purged."""
-        directory = self._database.uri.removeprefix("file://")
-        if "://" in directory:
+        if (directory := self._directory()) is None:
             return
         if sys.platform == "linux":
             subprocess.run(["sync", "-f", os.path.abspath(directory)], check=True, timeout=_TIMEOUT.total_seconds())

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -17,7 +18,16 @@ from ..errors import ConflictError, InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
 from ._arguments import to_vector
 from ._embeddings import Embed
-from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, row_key, to_json
+from ._vector_store import (
+    Distance,
+    Match,
+    VectorStore,
+    check_standard_json,
+    create_private_directory,
+    needs_extra,
+    row_key,
+    to_json,
+)
 
 with needs_extra("qdrant"):
     from qdrant_client import QdrantClient, models
@@ -129,6 +139,8 @@ class Qdrant(VectorStore):
         """Create the collection and its indexes if they are missing, as after a loss, and check its shape."""
         distance = _DISTANCES[self._distance]
         if not self._client.collection_exists(self._table):
+            if (path := self._client.init_options["path"]) not in (None, ":memory:"):
+                create_private_directory(os.path.join(path, "collection", self._table))
             self._client.create_collection(
                 self._table, {_VECTOR: models.VectorParams(size=self._dimensions, distance=distance)}
             )

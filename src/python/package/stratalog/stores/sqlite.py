@@ -8,7 +8,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import numpy as np
 import numpy.typing as npt
@@ -23,6 +23,7 @@ __all__ = ["SQLite"]
 
 _TIMEOUT_SECONDS = 30
 _FLOAT = np.dtype("<f4")
+_CREATION_LOCK = threading.Lock()
 
 # The constraints create the indexes. An index with a name of its own would keep that name when the table is renamed.
 _DEFINITION = """(
@@ -43,7 +44,7 @@ class SQLite(VectorStore):
     Here ``:collection`` is ``str(ingest.collection(name).id)``.
 
     Args:
-        path: The database's file, which is created if it is missing.
+        path: The database's file, which is created if it is missing. A new one is private to its owner.
 
     ``VectorStore`` describes the other arguments.
     """
@@ -95,6 +96,7 @@ class SQLite(VectorStore):
     def _connect(self) -> Iterator[sqlite3.Connection]:
         """Connect to whichever file is at the path now. Closing the connection rolls back an open transaction."""
         definition = _DEFINITION.format(dimensions=self._dimensions)
+        _create_private_file(self._path)
         with closing(sqlite3.connect(self._path, timeout=_TIMEOUT_SECONDS, isolation_level=None)) as connection:
             connection.execute(f'create table if not exists "{self._table}" {definition}')
             # SQLite ignores the case of a name, so two stores could otherwise share a table.
@@ -139,6 +141,14 @@ class _Collection:
     def _to_values(self, row: Row) -> tuple[object, ...]:
         blob = None if row.embedding is None else np.array(to_vector(row.embedding, self._dimensions), _FLOAT).tobytes()
         return self._collection, row.id, row.seq_id, blob, row.document, row.uri, to_json(row.metadata)
+
+
+def _create_private_file(path: str) -> None:
+    """Create the database's file if it is missing. SQLite would let every user read it, and gives its journal the same mode."""
+    # Closing a descriptor would release the locks of a connection that another thread has opened meanwhile.
+    with _CREATION_LOCK, suppress(OSError):  # The file exists, or else SQLite reports the cause.
+        if not os.path.exists(path):
+            os.close(os.open(os.path.realpath(path), os.O_CREAT | os.O_EXCL, 0o600))
 
 
 def _distance(distance: Distance, query: npt.NDArray[np.float64], blob: bytes) -> float:

@@ -32,7 +32,10 @@ pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
-pub use crate::log::metadata::cursors::{log_wide_cursor_error, waiting_deletion_error};
+pub use crate::log::metadata::cursors::{
+    CHROMA_COMPACTION_CURSOR, CHROMA_CURSORS, CHROMA_RETENTION_CURSOR, log_wide_cursor_error,
+    waiting_deletion_error,
+};
 use crate::log::stats::CompactReport;
 pub use crate::log::{Advance, CursorState, CursorUpdate, MIGRATED, Save, SaveReport, Saved};
 use crate::{
@@ -50,9 +53,6 @@ pub type Attributes = BTreeMap<String, Vec<u8>>;
 
 /// The attribute in which the log service records that a Chroma cluster uses a collection.
 pub const CHROMA_OWNER: &str = "stratalog.chroma.owner";
-/// The cursor with which the log service keeps everyone else from purging such a collection. Chroma needs even its
-/// compacted records again if its system database is restored.
-pub const CHROMA_RETENTION_CURSOR: &str = "stratalog.chroma.retention";
 
 /// The stream and key of the attribute in which a migration records the last SeqId of its source, in decimal.
 pub const MIGRATED_SEQ_ID: (StreamId, &str) = (INCOMPLETE.0, "stratalog.local.migrated-seq-id");

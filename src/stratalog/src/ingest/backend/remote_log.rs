@@ -78,6 +78,10 @@ impl CursorStore for RemoteLog {
     fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
         Ok(self.backend.collection(stream)?.purged)
     }
+
+    fn fetch_last_deleted(&self, stream: StreamId) -> Result<LogOffset> {
+        Ok(self.backend.collection(stream)?.last_deleted)
+    }
 }
 
 impl AnyLog for RemoteLog {
@@ -123,9 +127,11 @@ impl AnyLog for RemoteLog {
     }
 
     fn check_not_purged(&self, stream: StreamId, position: SeqId) -> Result<()> {
-        match self.purge_point(stream)? {
+        let status = self.backend.collection(stream)?;
+        match status.purged {
             Some(PurgePoint { seq_id, log_offset }) if position < seq_id => {
-                let past_cursor = self.backend.cursors(stream)?.iter().any(|cursor| cursor.seq_id < seq_id);
+                let past_cursor = status.purged_records() > 0
+                    && self.backend.cursors(stream)?.iter().any(|cursor| cursor.seq_id < seq_id);
                 Err(crate::Error::Purged { stream: stream.into(), seq_id, log_offset, past_cursor })
             }
             _ => Ok(()),

@@ -5,6 +5,8 @@ use std::fmt;
 use super::position::{Position, RecordId};
 use crate::ingest::backend::{PageRequest, read_status};
 use crate::ingest::{CollectionInfo, Ingest};
+use crate::log::metadata::claims::ClaimedCursor;
+use crate::log::metadata::cursors::deletion_waits;
 use crate::{Cursor, Error, LogOffset, Result, StreamId, StreamName};
 
 /// What the log has written, purged and deleted of a collection, and how much of it the feed has consumed.
@@ -57,7 +59,7 @@ impl Extent {
 
     /// Returns whether the feed has yet to follow the collection's last deletion, or has consumed nothing since.
     pub(super) fn has_waiting_deletion(&self) -> bool {
-        self.cursor.is_some_and(|cursor| (LogOffset(1)..=self.last_deleted).contains(&cursor.offset))
+        self.cursor.is_some_and(|cursor| deletion_waits(cursor.offset, self.last_deleted, true))
     }
 
     /// Fails unless the log can deliver the whole collection again.
@@ -95,15 +97,15 @@ impl Extent {
     /// already, the process that delivers then gives the collection a new subscription.
     pub(super) fn roll_back(&self, ingest: &Ingest, cursor: &str, offset: LogOffset) -> Result<()> {
         let collection = ingest.collection(self.id());
-        let cursor = collection.cursor(cursor);
+        let cursor = ClaimedCursor::new(ingest.any_log(), self.id(), cursor);
         let target = match self.cursor {
             None if !self.exists() => return Ok(()),
-            None => Some(cursor.open()?.seq_id),
+            None => Some(cursor.open()?.0.seq_id),
             Some(current) if current.offset <= offset => Some(current.seq_id),
             Some(_) if offset <= self.purged.offset => Some(self.purged.seq_id),
             Some(_) => collection.seq_id_at(offset)?,
         };
-        match target.map(|seq_id| cursor.rollback(seq_id)).transpose() {
+        match target.map(|seq_id| cursor.restart_at(seq_id)).transpose() {
             // A purge, a deletion or another rollback has come first. The next comparison sees the result.
             Err(Error::Purged { .. } | Error::CursorNotFound { .. } | Error::CursorDirection { .. }) => {
                 Ok(())

@@ -53,7 +53,7 @@ pub(super) struct DeadLetters {
 
 impl DeadLetters {
     pub(super) fn open(collection: Collection, feed: &str) -> Result<DeadLetters> {
-        collection.cursor(REVIEW_CURSOR).open()?;
+        collection.cursor(REVIEW_CURSOR).skip_deletion()?;
         Ok(DeadLetters { collection, feed: feed.to_owned() })
     }
 
@@ -80,8 +80,8 @@ impl DeadLetters {
             .metadata_entry("collection", name)
             .metadata_entry("seq_id", entry.seq_id.0.cast_signed())
             .metadata_entry(LETTER_KEY, self.feed.as_str());
-        // Deleting the letters removes their cursor.
-        let cursor = self.collection.cursor(REVIEW_CURSOR).open();
+        // The letters may have been deleted, which is one way to review them.
+        let cursor = self.collection.cursor(REVIEW_CURSOR).skip_deletion();
         match cursor.and_then(|_| append(&self.collection, letter.clone())) {
             // A retry could wait for space that only this consumer can free.
             Err(refusal) if refusal.kind() == ErrorKind::Retry && !refusal.is_unavailable() => {

@@ -28,7 +28,7 @@ impl Standing {
     /// Looks up the text that a store has returned as its position in each collection, with a few requests for all of them.
     pub(super) fn of_all(ingest: &Ingest, texts: &[(&Extent, Option<&str>)]) -> Result<Vec<Standing>> {
         let positions: Vec<_> =
-            texts.iter().map(|(extent, text)| (*extent, Position::parse(*text))).collect();
+            texts.iter().map(|(extent, text)| (*extent, Position::parse(*text, extent.last))).collect();
         let anchors: Vec<_> = positions
             .iter()
             .filter_map(|(extent, position)| Some((*extent, position.clone().ok()??.anchor)))
@@ -126,7 +126,7 @@ impl Obstacle {
             ),
             Obstacle::InvalidPosition(InvalidPosition(text)) => format!(
                 "the store has returned {text:?} as the position of collection {collection}; it must return the string that it \
-                 was given"
+                 was given. If a later release of stratalog has fed the store, upgrade this one"
             ),
         }
     }

@@ -6,6 +6,9 @@
 //!
 //! Without a claim, a handle cannot tell whether its caller's position predates a rollback. It therefore
 //! advances a cursor that has ever been rolled back only after opening it.
+//!
+//! A deletion also changes the generation, and a handle gets no claim on a cursor that a deletion
+//! [blocks](CursorState::is_blocked). No consumer can therefore pass one unawares.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -13,7 +16,7 @@ use std::sync::{Arc, Weak};
 use super::PurgePoint;
 use super::cursors::{Cursor, CursorState, CursorUpdate, check_cursor_name};
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{SeqId, StreamId};
+use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::lock_order;
 use crate::sync::{Mutex, OrderedMutex};
 
@@ -36,6 +39,9 @@ pub(crate) trait CursorStore: Send + Sync {
     ) -> Result<CursorState>;
 
     fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>>;
+
+    /// Returns the last log offset that a deletion has removed from the stream, or 0, querying storage if necessary.
+    fn fetch_last_deleted(&self, stream: StreamId) -> Result<LogOffset>;
 }
 
 /// The generation under which a consumer started. While it is alive, its handle cannot advance the cursor
@@ -73,28 +79,85 @@ impl<'a> ClaimedCursor<'a> {
     }
 
     /// Like [`open`](Self::open), but calls `on_creation` if the cursor did not exist.
-    pub(crate) fn open_with(&self, on_creation: impl FnOnce(&Cursor)) -> Result<(Cursor, Hold)> {
-        let Self { store, stream, name } = *self;
-        check_cursor_name(name)?;
+    pub(crate) fn open_with(&self, on_creation: impl Fn(&Cursor)) -> Result<(Cursor, Hold)> {
+        check_cursor_name(self.name)?;
         self.settle()?;
         for _ in 0..MAX_ATTEMPTS {
-            let CursorState { cursor, generation } = store.cursor_state(stream, name)?;
-            let cursor = match cursor {
-                Some(cursor) => cursor,
-                None => {
-                    let start = store.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id);
-                    match store.update_cursor(stream, name, CursorUpdate::Advance(start), generation) {
-                        // Someone else has purged the stream or changed the cursor in the meantime.
-                        Err(
-                            Error::Purged { .. } | Error::CursorDirection { .. } | Error::CursorReset { .. },
-                        ) => continue,
-                        result => self.existing(result?).inspect(on_creation)?,
-                    }
-                }
-            };
-            return Ok((cursor, self.adopt(generation)));
+            let mut state = self.unblocked_state()?;
+            if state.cursor.is_none() {
+                state = match self.create(state.generation) {
+                    Err(error) if is_contention(&error) => continue,
+                    result => result?,
+                };
+                state.cursor.iter().for_each(&on_creation);
+            }
+            let generation = state.generation;
+            return Ok((self.existing(state)?, self.adopt(generation)));
         }
         Err(self.reset_error())
+    }
+
+    /// Creates the cursor at the purge point. A deletion there precedes its consumer.
+    fn create(&self, generation: u64) -> Result<CursorState> {
+        let state = self.advance_to_purge_point(generation)?;
+        self.unblock(state)
+    }
+
+    fn advance_to_purge_point(&self, generation: u64) -> Result<CursorState> {
+        let start = self.store.purge_point(self.stream)?.map_or(SeqId(0), |point| point.seq_id);
+        self.store.update_cursor(self.stream, self.name, CursorUpdate::Advance(start), generation)
+    }
+
+    /// Like [`open`](Self::open), but first takes the cursor past a deletion that blocks it.
+    pub(crate) fn skip_deletion(&self) -> Result<(Cursor, Hold)> {
+        check_cursor_name(self.name)?;
+        self.settle()?;
+        for _ in 0..MAX_ATTEMPTS {
+            match self.unblock(self.store.cursor_state(self.stream, self.name)?) {
+                Err(error) if is_contention(&error) => {}
+                result => return result.and_then(|_| self.open()),
+            }
+        }
+        Err(self.reset_error())
+    }
+
+    /// Takes the cursor past the deletion that blocks it in `state`, if one does.
+    fn unblock(&self, mut state: CursorState) -> Result<CursorState> {
+        if state.cursor.is_some() && state.is_blocked(self.store.fetch_last_deleted(self.stream)?, false) {
+            state = self.advance_to_purge_point(state.generation)?;
+        }
+        match &state.cursor {
+            Some(cursor) if self.is_blocked(&state)? => {
+                let stay = CursorUpdate::Rollback(cursor.seq_id);
+                self.store.update_cursor(self.stream, self.name, stay, state.generation)
+            }
+            _ => Ok(state),
+        }
+    }
+
+    /// Returns the cursor's state, or [`Error::Deleted`] if a deletion blocks it.
+    pub(crate) fn unblocked_state(&self) -> Result<CursorState> {
+        let state = self.store.cursor_state(self.stream, self.name)?;
+        if self.is_blocked(&state)? { Err(self.deleted_error()) } else { Ok(state) }
+    }
+
+    /// The deletion is read after `state`, so one that this misses has changed the generation since.
+    fn is_blocked(&self, state: &CursorState) -> Result<bool> {
+        if state.cursor.is_none() {
+            return Ok(false);
+        }
+        let last_deleted = self.store.fetch_last_deleted(self.stream)?;
+        // Most cursors need no request for the log-wide one.
+        Ok(state.is_blocked(last_deleted, true)
+            && state.is_blocked(
+                last_deleted,
+                self.store.cursor_state(StreamId::ALL, self.name)?.cursor.is_some(),
+            ))
+    }
+
+    /// Says whether a deletion hook has yet to succeed before an [adopted](Self::adopt) cursor may be advanced.
+    pub(crate) fn set_awaits_hook(&self, awaits_hook: bool) {
+        self.edit(|slot| slot.iter_mut().for_each(|claim| claim.awaits_hook = awaits_hook));
     }
 
     /// Claims a cursor that was found with `generation` after a call to [`settle`](Self::settle).
@@ -105,6 +168,7 @@ impl<'a> ClaimedCursor<'a> {
             claim.generation = Some(generation);
             claim.exists = true;
             claim.is_pinned = true;
+            claim.awaits_hook = false;
             claim.holds.push(Arc::downgrade(&hold));
         });
         hold
@@ -130,6 +194,9 @@ impl<'a> ClaimedCursor<'a> {
     fn condition(&self) -> Result<Condition> {
         check_cursor_name(self.name)?;
         self.settle()?;
+        if self.edit(|slot| slot.as_ref().is_some_and(|claim| claim.awaits_hook)) {
+            return Err(self.deleted_error());
+        }
         let claimed = self.edit(|slot| {
             let claim = slot.as_ref()?;
             let generation = claim.generation?;
@@ -141,9 +208,9 @@ impl<'a> ClaimedCursor<'a> {
             Some((condition, false)) => return Ok(condition),
             None => {}
         }
-        let CursorState { cursor, generation } = self.store.cursor_state(self.stream, self.name)?;
-        let exists = cursor.is_some();
-        if exists && generation % 2 == 1 {
+        let state = self.unblocked_state()?;
+        let (exists, generation) = (state.cursor.is_some(), state.generation);
+        if state.is_rolled_back() {
             return Err(self.reset_error());
         }
         self.edit(|slot| {
@@ -183,12 +250,21 @@ impl<'a> ClaimedCursor<'a> {
 
     pub(crate) fn rollback(&self, seq_id: SeqId) -> Result<Cursor> {
         check_cursor_name(self.name)?;
-        self.existing(self.reset(|_| CursorUpdate::Rollback(seq_id), true)?)
+        let choose = |state: &CursorState| match self.is_blocked(state)? {
+            true => Err(self.deleted_error()),
+            false => Ok(CursorUpdate::Rollback(seq_id)),
+        };
+        self.existing(self.reset(choose, true)?)
+    }
+
+    /// Like [`rollback`](Self::rollback), even at a deletion. The cursor's consumer must have a hook, which runs regardless.
+    pub(crate) fn restart_at(&self, seq_id: SeqId) -> Result<Cursor> {
+        self.existing(self.reset(|_| Ok(CursorUpdate::Rollback(seq_id)), true)?)
     }
 
     /// Removes the cursor and returns whether it existed. Only a successful removal ends the caller's `hold`.
     pub(crate) fn remove(&self, hold: &HoldSlot) -> Result<bool> {
-        let removed = self.reset(|_| CursorUpdate::Drop, false)?.cursor;
+        let removed = self.reset(|_| Ok(CursorUpdate::Drop), false)?.cursor;
         if hold.lock().take().is_some() {
             self.edit(|slot| slot.take_if(|claim| claim.is_idle()));
         }
@@ -199,11 +275,11 @@ impl<'a> ClaimedCursor<'a> {
     ///
     /// With `pin`, the handle keeps the old generation, since any of its callers may have read past the new
     /// position.
-    fn reset(&self, choose: impl Fn(&CursorState) -> CursorUpdate, pin: bool) -> Result<CursorState> {
+    fn reset(&self, choose: impl Fn(&CursorState) -> Result<CursorUpdate>, pin: bool) -> Result<CursorState> {
         let Self { store, stream, name } = *self;
         for _ in 0..MAX_ATTEMPTS {
             let old = store.cursor_state(stream, name)?;
-            let update = choose(&old);
+            let update = choose(&old)?;
             let result = store.update_cursor(stream, name, update, old.generation);
             match &result {
                 Err(Error::CursorReset { .. }) => continue,
@@ -239,8 +315,17 @@ impl<'a> ClaimedCursor<'a> {
         if !self.edit(|slot| slot.as_ref().is_some_and(|claim| claim.is_unsettled)) {
             return Ok(());
         }
+        let state = self.store.cursor_state(self.stream, self.name)?;
+        if self.is_blocked(&state)? {
+            // The deletion has started a generation, and a rollback would take a log-wide cursor past it.
+            self.edit(|slot| slot.iter_mut().for_each(|claim| claim.is_unsettled = false));
+            return Ok(());
+        }
         let stay = |state: &CursorState| {
-            state.cursor.as_ref().map_or(CursorUpdate::Drop, |cursor| CursorUpdate::Rollback(cursor.seq_id))
+            Ok(state
+                .cursor
+                .as_ref()
+                .map_or(CursorUpdate::Drop, |cursor| CursorUpdate::Rollback(cursor.seq_id)))
         };
         self.reset(stay, false).map(drop)
     }
@@ -271,6 +356,15 @@ impl<'a> ClaimedCursor<'a> {
     fn reset_error(&self) -> Error {
         Error::cursor_reset(self.stream, self.name)
     }
+
+    fn deleted_error(&self) -> Error {
+        Error::Deleted { stream: self.stream.into() }
+    }
+}
+
+/// Returns whether an update has failed because someone else has purged the stream or changed the cursor in the meantime.
+pub(crate) fn is_contention(error: &Error) -> bool {
+    matches!(error, Error::Purged { .. } | Error::CursorDirection { .. } | Error::CursorReset { .. })
 }
 
 /// Advances a cursor on a thread pool.
@@ -343,6 +437,8 @@ struct Claim {
     is_pinned: bool,
     /// Whether a rollback or removal by this handle may still be in flight.
     is_unsettled: bool,
+    /// Whether the cursor was adopted at a deletion that its consumer has yet to handle.
+    awaits_hook: bool,
     holds: Vec<Weak<u64>>,
 }
 

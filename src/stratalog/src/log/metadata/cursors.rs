@@ -12,6 +12,24 @@ use crate::sync::atomic::{AtomicU32, Ordering};
 /// The maximum number of cursors in a log. All cursors are held in memory.
 pub(crate) const MAX_CURSORS: usize = 4 << 20;
 
+/// The cursor with which the log service keeps everyone else from purging one of Chroma's collections. Chroma needs even its
+/// compacted records again if its system database is restored.
+pub const CHROMA_RETENTION_CURSOR: &str = "stratalog.chroma.retention";
+/// The cursor that tracks how far Chroma has compacted a collection.
+pub const CHROMA_COMPACTION_CURSOR: &str = "compaction";
+/// The cursors that the service keeps in each of Chroma's collections. No consumer would ever take them past a deletion, so that
+/// removes them. Any consumer may use the second name, which is therefore Chroma's only beside the first.
+pub const CHROMA_CURSORS: [&str; 2] = [CHROMA_RETENTION_CURSOR, CHROMA_COMPACTION_CURSOR];
+
+/// Returns whether the consumer of a cursor at the log offset `cursor` has yet to learn of its stream's last deletion.
+///
+/// A deletion moves the stream's own cursors to 0, where no later cursor can start. It leaves a log-wide one at the last deleted
+/// record, where the clients of all releases look for it. Such a cursor also gets there by being created or rolled back, which
+/// only [its generation](CursorState::is_rolled_back) can show.
+pub(crate) fn deletion_waits(cursor: LogOffset, last_deleted: LogOffset, is_log_wide: bool) -> bool {
+    cursor < last_deleted || is_log_wide && cursor == last_deleted && last_deleted > LogOffset(0)
+}
+
 /// The stored position of a consumer in a stream. See
 /// [`StreamCursor::advance`](crate::StreamCursor::advance).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +71,23 @@ pub struct CursorState {
     /// Creating or advancing the cursor preserves it, as does a restart. While the cursor is missing, it may
     /// also change for other reasons.
     pub generation: u64,
+}
+
+impl CursorState {
+    /// Returns whether the cursor has been rolled back since it was created, or since its stream was last deleted.
+    pub(crate) fn is_rolled_back(&self) -> bool {
+        self.cursor.is_some() && self.generation % 2 == 1
+    }
+
+    /// Returns whether only a deletion hook or an explicit call may take the cursor past the stream's last deletion.
+    ///
+    /// A log-wide cursor has no position between a deletion and the next record, so a rollback in place records that it may pass.
+    pub(crate) fn is_blocked(&self, last_deleted: LogOffset, is_log_wide: bool) -> bool {
+        let is_log_wide = is_log_wide && !self.is_rolled_back();
+        self.cursor
+            .as_ref()
+            .is_some_and(|cursor| deletion_waits(cursor.log_offset, last_deleted, is_log_wide))
+    }
 }
 
 /// A change to a cursor. See [`Backend::update_cursor`](crate::ingest::backend::Backend::update_cursor).
@@ -184,7 +219,7 @@ pub fn log_wide_cursor_error(name: &str) -> Error {
 pub fn waiting_deletion_error(stream: StreamId) -> Error {
     Error::Invalid(format!(
         "cannot set the next log offset of stream {stream}: a consumer has yet to learn of its deletion; try again \
-         once `stratalog cursors` no longer lists a cursor there"
+         once `stratalog cursors` no longer lists a deletion there"
     ))
 }
 

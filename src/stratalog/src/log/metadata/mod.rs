@@ -153,16 +153,15 @@ impl Metadata {
     /// Builds the error for an access before the purge point `upto`.
     #[cold]
     pub(crate) fn purged_error(&self, stream: StreamId, upto: Point) -> Error {
-        let slowest = self.control.read().slowest_cursor(&stream).map(|(_, point)| point);
+        let state = self.control.read();
+        let slowest = state.slowest_cursor(&stream).map(|(_, point)| state.needed_after(&stream, point));
         let past_cursor = slowest.is_some_and(|slowest| slowest.seq < upto.seq);
         let seq_id = SeqId(upto.seq);
         let log_offset = LogOffset(upto.log_offset);
         // A reader of the whole log has no handle that could supply the name.
-        let stream =
-            match self.control.read().attributes().get(stream, attributes::NAME_KEY).map(str::from_utf8) {
-                Some(Ok(name)) if StreamName::from(name).id() == stream => name.into(),
-                _ => stream.into(),
-            };
+        let name =
+            state.attributes().get(stream, attributes::NAME_KEY).and_then(|name| str::from_utf8(name).ok());
+        let stream = StreamName::stored(stream, name.map(str::to_owned));
         Error::Purged { stream, seq_id, log_offset, past_cursor }
     }
 

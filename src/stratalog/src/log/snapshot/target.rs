@@ -133,14 +133,13 @@ fn remove_all(storage: &dyn Storage) -> Result<()> {
 
 /// Runs `copy`, and gives the files that it creates no more permissions than those of `source` have.
 ///
-/// A new directory is private until then, and afterwards gets the owner and mode of the source's.
+/// A new directory gets the owner of the source's, and stays private to that owner.
 #[cfg(unix)]
 fn with_permissions_of<T>(
     source: &dyn Storage,
     target: &LockedDirectory,
     copy: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    const PRIVATE_MODE: u32 = 0o700;
     let existing = target.permissions()?;
     if let Some(files) = common_permissions(source)? {
         // A directory that was prepared for a user or group other than root must be usable by them.
@@ -149,17 +148,13 @@ fn with_permissions_of<T>(
         let gid = choose(existing.gid, files.gid);
         target.init_file_permissions(Permissions { uid, gid, ..files });
     }
-    if !target.is_new {
-        return copy();
+    if target.is_new
+        && let Some(directory) = source.os_directory()
+    {
+        let inherited = Permissions::from_file(directory).map_err(|e| Error::io("stat", source.name(), e))?;
+        target.set_permissions(inherited.with_mode(existing.mode))?;
     }
-    let inherited = source.os_directory().map(Permissions::from_file).transpose();
-    let inherited =
-        inherited.map_err(|e| Error::io("stat", source.name(), e))?.unwrap_or(existing.with_mode(0));
-    target.set_permissions(inherited.with_mode(PRIVATE_MODE))?;
-    let value = copy()?;
-    // The source may be a write-protected backup, or the world-writable root of a volume.
-    target.set_permissions(inherited.with_mode((inherited.mode | PRIVATE_MODE) & 0o2775))?;
-    Ok(value)
+    copy()
 }
 
 /// Runs `copy`. Files inherit their access rights from the directory.

@@ -167,6 +167,16 @@ impl PendingAppend {
         }
     }
 
+    /// Returns an append that was refused before it reached the log.
+    pub(crate) fn failed(appender: &Arc<Appender>, error: Error) -> Self {
+        PendingAppend {
+            appender: Arc::clone(appender),
+            progress: Err(error),
+            reported: AtomicBool::new(true),
+            owns_waiting_batch: false,
+        }
+    }
+
     /// Blocks until the batch is committed.
     ///
     /// # Errors

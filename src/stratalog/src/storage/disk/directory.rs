@@ -3,15 +3,16 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, Timespec, Timestamps, UTIME_NOW};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::file_system::FileSystem;
-use super::permissions::{Permissions, explain_denial};
+use super::permissions::{PRIVATE_MODE, Permissions, explain_denial};
 use crate::error::{Error, Result};
 use crate::storage::descriptors::avoid_standard_descriptors;
 use crate::storage::location::check_is_path;
@@ -37,12 +38,13 @@ pub(crate) struct Directory {
     sync_failed: Mutex<bool>,
     /// Whether the file system reports link counts, which are needed to detect removal of the directory.
     counts_links: bool,
+    is_released: AtomicBool,
     /// The owner and mode of new files. If unset, the process's user and umask apply.
     pub(super) file_permissions: OnceLock<Permissions>,
 }
 
 impl Directory {
-    /// Opens a directory, creating it and its ancestors durably if necessary.
+    /// Opens a directory, creating it and its ancestors durably if necessary. If the directory is new, it is private to its owner.
     pub(crate) fn create(path: &Path) -> Result<Self> {
         check_is_path(path)?;
         if path.metadata().is_ok_and(|metadata| !metadata.is_dir()) {
@@ -51,7 +53,11 @@ impl Directory {
         }
         let missing: Vec<&Path> =
             path.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect();
-        fs::create_dir_all(path).map_err(|e| {
+        let create =
+            || fs::DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(path.components().as_path());
+        // Ancestors get the usual mode. If they cannot be created, the second step reports the cause.
+        let _ = path.parent().map(fs::create_dir_all);
+        create().map_err(|e| {
             Error::io("create directory", path.display().to_string(), explain_denial(e, path))
         })?;
         let directory = Self::open(path)?;
@@ -103,6 +109,7 @@ impl Directory {
         Ok(Directory {
             file_system,
             counts_links,
+            is_released: AtomicBool::new(false),
             handle: Arc::new(handle),
             process: ProcessGuard::new(),
             absolute_path,
@@ -110,6 +117,18 @@ impl Directory {
             sync_failed: Mutex::new(false),
             file_permissions: OnceLock::new(),
         })
+    }
+
+    /// Closes the directory, although files and handles still refer to this value. Later operations fail.
+    pub(super) fn release(&self) {
+        self.is_released.store(true, Ordering::SeqCst);
+        // If no descriptor is left for this, the directory stays open until it is dropped.
+        let _ = crate::storage::descriptors::disconnect(&self.handle);
+    }
+
+    /// Replaces an error that is only the consequence of [`release`](Self::release).
+    fn explain_release(&self, error: Errno) -> io::Error {
+        if self.is_released.load(Ordering::SeqCst) { Error::Closed.into() } else { error.into() }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -190,7 +209,8 @@ impl Directory {
 
     /// Opens the directory that is now at this one's original path, if it is a different one.
     pub(super) fn replacement(&self) -> Option<Directory> {
-        let old = rustix::fs::fstat(&self.handle).ok()?;
+        let old =
+            rustix::fs::fstat(&self.handle).ok().filter(|_| !self.is_released.load(Ordering::SeqCst))?;
         let new = rustix::fs::stat(&self.absolute_path).ok()?;
         let is_same = (old.st_dev, old.st_ino) == (new.st_dev, new.st_ino);
         if is_same { None } else { Self::open(&self.absolute_path).ok() }
@@ -211,7 +231,7 @@ impl Directory {
 
     fn read_entries(&self) -> io::Result<Vec<DirectoryEntry>> {
         let mut entries = Vec::new();
-        for entry in Dir::read_from(&self.handle)? {
+        for entry in Dir::read_from(&self.handle).map_err(|e| self.explain_release(e))? {
             let entry = entry?;
             if matches!(entry.file_name().to_bytes(), b"." | b"..") {
                 continue;
@@ -237,7 +257,7 @@ impl Directory {
         match platform::entry(&self.handle, name) {
             Ok((_, kind)) => Ok(Some(kind)),
             Err(Errno::NOENT) => Ok(None),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(self.explain_release(error)),
         }
     }
 
@@ -290,7 +310,7 @@ impl Directory {
             DEFAULT_FILE_MODE
         });
         let open = || rustix::fs::openat(&self.handle, name, flags, mode);
-        avoid_standard_descriptors(|| Ok(retry_on_intr(open)?.into()))
+        avoid_standard_descriptors(|| Ok(retry_on_intr(open).map_err(|e| self.explain_release(e))?.into()))
     }
 
     /// Returns `true` if `name` currently refers to `file`.
@@ -300,7 +320,7 @@ impl Directory {
 
     /// Returns the ID of the file to which `name` currently refers.
     pub(super) fn file_id(&self, name: &str) -> io::Result<FileId> {
-        Ok(platform::entry(&self.handle, name)?.0)
+        Ok(platform::entry(&self.handle, name).map_err(|e| self.explain_release(e))?.0)
     }
 
     /// Returns `true` if `file`, which was opened in this directory, has been removed.

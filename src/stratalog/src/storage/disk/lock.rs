@@ -27,7 +27,7 @@ use crate::storage::platform::{self, FileId, pid_namespace};
 use crate::storage::{ProcessGuard, StorageLock};
 use crate::sync::Mutex;
 
-/// The number of attempts to lock `LOCK` if it keeps being replaced.
+/// The number of attempts to lock `LOCK` if it keeps being replaced, or locked by readers.
 const MAX_ATTEMPTS: u32 = 200;
 
 /// The writer's lock on a directory, which the storage shares with its files and with the lock's guard.
@@ -153,9 +153,15 @@ impl DirectoryLock {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && is_linked(directory) => continue,
                 result => result.map_err(io_error("open"))?,
             };
-            let file = match FileLock::try_lock(file, process) {
+            let file = Arc::new(file);
+            let file = match FileLock::try_lock(Arc::clone(&file), process) {
                 Ok(file) => file,
-                Err(TryLockError::WouldBlock) => return Err(locked_error(directory)),
+                Err(TryLockError::WouldBlock) if has_writer(&file) => return Err(locked_error(directory)),
+                // A reader is looking for a writer, which takes a moment.
+                Err(TryLockError::WouldBlock) => {
+                    std::thread::sleep(super::RETRY_DELAY);
+                    continue;
+                }
                 Err(TryLockError::Error(error)) => {
                     return Err(io_error("lock")(
                         directory.file_system().explain(error, "file locking (flock)"),
@@ -234,6 +240,12 @@ impl DirectoryLock {
     }
 }
 
+/// Returns whether a writer has locked `lock_file`.
+pub(super) fn has_writer(lock_file: &File) -> bool {
+    // A child process would share the lock between `fork` and `exec`, so it is released explicitly.
+    matches!(lock_file.try_lock_shared().map(|()| lock_file.unlock()), Err(TryLockError::WouldBlock))
+}
+
 /// Discards a cached listing of the directory, in which recovery would miss the older writer's last segments.
 fn refresh_listing(directory: &Directory) -> io::Result<()> {
     // After a crash, recovery deletes a file with this prefix.
@@ -244,14 +256,15 @@ fn refresh_listing(directory: &Directory) -> io::Result<()> {
 }
 
 /// Gives a new lock file the permissions of the log's checkpoints, which exist if the log is a snapshot or a
-/// copy. If this process runs as root, the file gets the owner of the directory instead.
+/// copy. In a new log, it grants no more than the directory does. If this process runs as root, the file gets the owner
+/// of the directory.
 fn inherit_permissions(file: &File, directory: &Directory) -> io::Result<()> {
     let owner = Permissions::to_inherit(directory.handle())?;
     let permissions = match checkpoint_permissions(directory).next() {
         Some(checkpoint) => Permissions { uid: owner.unwrap_or(checkpoint).uid, ..checkpoint },
         None => {
-            let Some(owner) = owner else { return Ok(()) };
-            owner.with_mode(Permissions::from_file(file)?.mode)
+            let own = Permissions::from_file(file)?;
+            owner.unwrap_or(own).with_mode(own.mode & Permissions::from_file(directory.handle())?.mode)
         }
     };
     permissions.with_mode(file_mode(permissions.mode)).apply(file)

@@ -49,6 +49,11 @@ impl DiskStorage {
         DiskStorage { lock: Arc::new(WriterLock::new(Arc::clone(&directory))), directory }
     }
 
+    /// Closes the directory, so that its volume can be unmounted while handles to a closed log still exist.
+    pub(crate) fn release(&self) {
+        self.directory.release();
+    }
+
     fn file_system(&self) -> FileSystem {
         self.directory.file_system()
     }
@@ -118,6 +123,10 @@ impl Storage for DiskStorage {
 
     fn lock(&self) -> Result<Box<dyn StorageLock>> {
         Ok(Box::new(self.lock.acquire()?))
+    }
+
+    fn may_have_writer(&self) -> bool {
+        self.directory.open_file(lock_file::NAME, false).is_ok_and(|file| lock::has_writer(&file))
     }
 
     fn check_takeover(&self) -> io::Result<()> {

@@ -5,6 +5,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{self, Path, PathBuf};
 
+/// The mode of a directory that only its owner can use.
+pub(super) const PRIVATE_MODE: u32 = 0o700;
+
 /// The owner, group and mode of a file or directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Permissions {

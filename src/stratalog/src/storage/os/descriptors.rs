@@ -1,11 +1,12 @@
-//! Keeps files and sockets off descriptors 0 to 2.
+//! Keeps files and sockets off descriptors that something else may use, such as 0 to 2.
 //!
 //! If a process has closed one of those, the next file gets its number, and whatever the process prints then overwrites
 //! that file. SQLite [takes the same precaution](https://www.sqlite.org/howtocorrupt.html#continuing_to_use_a_file_descriptor_after_it_has_been_closed).
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, IntoRawFd as _, RawFd};
+use std::mem::ManuallyDrop;
+use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, IntoRawFd as _, OwnedFd, RawFd};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, fcntl_dupfd_cloexec, fcntl_getfd};
@@ -46,4 +47,15 @@ pub fn avoid_standard_descriptors(open: impl FnOnce() -> io::Result<File>) -> io
         return Ok(file);
     }
     Ok(fcntl_dupfd_cloexec(file, FIRST_FREE)?.into())
+}
+
+/// Closes the file behind a descriptor that other threads may still use. The descriptor then refers to a broken pipe, so that
+/// its number cannot be given to another file.
+#[allow(unsafe_code, reason = "`dup2` needs an owned descriptor")]
+pub(crate) fn disconnect(file: &File) -> io::Result<()> {
+    let (pipe, _) = io::pipe()?;
+    // SAFETY: `file` keeps the descriptor open throughout, and `ManuallyDrop` leaves it to `file` to close it.
+    let mut descriptor = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(file.as_raw_fd()) });
+    rustix::io::dup2(pipe, &mut descriptor)?;
+    Ok(rustix::io::fcntl_setfd(file, rustix::io::FdFlags::CLOEXEC)?)
 }

@@ -37,6 +37,9 @@ impl DiskStorage {
         DiskStorage { directory, lock_state: SharedLockState::default(), hides_lock_file: false }
     }
 
+    /// Does nothing, because this storage holds no handle to its directory once the lock is released.
+    pub(crate) fn release(&self) {}
+
     /// Omits `LOCK` from listings if it is empty, as it is while a [`LockedDirectory`] holds it.
     pub(crate) fn without_lock_file(self) -> Self {
         DiskStorage { hides_lock_file: true, ..self }

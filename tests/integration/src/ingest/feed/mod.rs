@@ -113,7 +113,9 @@ fn rows_that_are_newer_than_a_waiting_deletion_are_kept_once_it_is_skipped() {
         ingest.delete_log("old").unwrap();
         let cursor = ingest.collection("old").cursor("c");
         if exists {
-            cursor.advance(append(&ingest, "old", "x")).unwrap();
+            let last = append(&ingest, "old", "x");
+            cursor.skip_deletion().unwrap();
+            cursor.advance(last).unwrap();
         } else {
             cursor.remove().unwrap();
         }

@@ -108,9 +108,9 @@ class StrataLog(Producer, Consumer):
         if len(embeddings) == 0:
             return []
         self._check_segments(collection_id, "this write was not stored")
-        batch = CODEC.batch(embeddings)
-        self._check_no_lists(collection_id, embeddings)
         try:
+            batch = CODEC.batch(log, embeddings)
+            self._check_no_lists(collection_id, embeddings)
             first, count = log.append(_stream(collection_id), batch)
         except BatchSizeError as error:
             raise BatchSizeExceededError(str(error)) from error

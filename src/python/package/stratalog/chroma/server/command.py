@@ -25,8 +25,6 @@ from ..store.options import Options
 from ..store.store import Store
 from .config import ChromaConfig
 
-logger = logging.getLogger("stratalog")
-
 KEEP_ALIVE_SECONDS = 3600
 """Chroma never closes an idle connection, and its clients do not retry a write if that happens."""
 
@@ -36,6 +34,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     option("--host", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     option("--port", type=_port, default=8000, help="0 picks a free port (default: %(default)s)")
     option("--token-file", type=Path, metavar="FILE", help="require the token in this file from clients")
+    option("--allow-anonymous", action="store_true", help="listen beyond loopback without --token-file")
     option("--chroma-config", type=Path, metavar="FILE", help="Chroma's YAML configuration")
     option(
         "--history-window",
@@ -83,11 +82,19 @@ def serve(arguments: argparse.Namespace) -> None:
         listener = stack.enter_context(socket.socket(family))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            listener.bind((arguments.host, arguments.port))
+            # An empty host means every address.
+            found = socket.getaddrinfo(
+                arguments.host or None, arguments.port, family, flags=socket.AI_PASSIVE
+            )
+            address = found[0][4]
+            if not (token or arguments.allow_anonymous or ip_address(address[0]).is_loopback):
+                raise InvalidArgumentError(
+                    f"anyone who can reach {address[0]} could read and delete every collection; pass --token-file. If "
+                    "something else restricts access, pass --allow-anonymous"
+                )
+            listener.bind(address)
         except OSError as error:
             raise OSError(f"cannot listen on {arguments.host}, port {arguments.port}: {error}") from None
-        if not (token or ip_address(listener.getsockname()[0]).is_loopback):
-            logger.warning("listening beyond loopback without authentication; pass --token-file")
         host = f"[{arguments.host}]" if family == socket.AF_INET6 else arguments.host
         url = f"http://{host}:{listener.getsockname()[1]}"
 

@@ -102,7 +102,9 @@ class Folder:
                 is_replaced = name.startswith(COPIES) and name != History(self._log, key).base().copy
                 if is_replaced or key not in self._catalog.mentioned:
                     self._note_purge()
-                    self._log.collection(name).delete()
+                    stream = self._log.collection(name)
+                    stream.cursor("keep").remove()  # It would outlive the deletion.
+                    stream.delete()
         for key in self._cache.history_locks.copy().keys() - self._catalog.mentioned.copy():
             del self._cache.history_locks[key]
         if "compact" in self._notes.attributes():

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from ...errors import LockedError
 from .descriptors import open_descriptor, write_text
 from .directory import Directory
+from .files import PRIVATE_MODE
 from .locks import POLL_SECONDS
 
 logger = logging.getLogger("stratalog")
@@ -89,7 +90,7 @@ def locked(directory: Directory, timeout: float) -> Iterator[int]:
     A child process that inherits the yielded descriptor holds the lock until it exits.
     """
     path = directory.path
-    path.mkdir(parents=True, exist_ok=True)
+    path.mkdir(PRIVATE_MODE, parents=True, exist_ok=True)
     started = time.monotonic()
     descriptor = open_descriptor(path, os.O_RDONLY)
     _LOCKS[descriptor] = directory.log

@@ -328,8 +328,9 @@ pub struct OverrunCursor {
 /// Implements [`Admin::overrun_cursors`](crate::Admin::overrun_cursors).
 pub(crate) fn overrun_cursors(state: &ControlState) -> Vec<OverrunCursor> {
     let overrun = |(stream, name, position): (StreamId, &str, Point)| {
-        let purged = state.purge_point(&stream).filter(|purged| position.seq < purged.seq)?;
-        let lost_records = purged.log_offset.saturating_sub(position.log_offset);
+        let needed_after = state.needed_after(&stream, position);
+        let purged = state.purge_point(&stream).filter(|purged| needed_after.seq < purged.seq)?;
+        let lost_records = purged.log_offset.saturating_sub(needed_after.log_offset);
         let cursor = Cursor::from_point(stream, name, position);
         Some(OverrunCursor { cursor, purged: PurgePoint::from_point(purged), lost_records })
     };

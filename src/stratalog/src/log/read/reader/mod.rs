@@ -60,6 +60,8 @@ pub struct Reader {
     scope: Scope,
     /// The stream, as errors identify it.
     name: Option<StreamName>,
+    /// Returned once, in place of the end of the records.
+    final_error: Option<Box<Error>>,
 }
 
 /// The records that a reader returns.
@@ -70,7 +72,7 @@ enum Scope {
 
 impl Reader {
     pub(crate) fn for_log(source: Arc<RecordSource>, range: &impl RangeBounds<SeqId>) -> Self {
-        Reader { scope: Scope::Log(LogReader::new(source, range)), name: None }
+        Reader { scope: Scope::Log(LogReader::new(source, range)), name: None, final_error: None }
     }
 
     pub(crate) fn for_stream(
@@ -78,7 +80,11 @@ impl Reader {
         id: StreamId,
         range: &impl RangeBounds<LogOffset>,
     ) -> Self {
-        Reader { scope: Scope::Stream(StreamReader::by_log_offset(source, id, range)), name: None }
+        Reader {
+            scope: Scope::Stream(StreamReader::by_log_offset(source, id, range)),
+            name: None,
+            final_error: None,
+        }
     }
 
     pub(crate) fn for_stream_by_seq(
@@ -86,11 +92,19 @@ impl Reader {
         id: StreamId,
         range: &impl RangeBounds<SeqId>,
     ) -> Self {
-        Reader { scope: Scope::Stream(StreamReader::by_seq_id(source, id, range)), name: None }
+        Reader {
+            scope: Scope::Stream(StreamReader::by_seq_id(source, id, range)),
+            name: None,
+            final_error: None,
+        }
     }
 
     pub(crate) fn named(self, name: &StreamName) -> Self {
         Reader { name: Some(name.clone()), ..self }
+    }
+
+    pub(crate) fn ending_with(self, error: Option<Error>) -> Self {
+        Reader { final_error: error.map(Box::new), ..self }
     }
 
     fn source(&self) -> &RecordSource {
@@ -164,6 +178,7 @@ impl Reader {
     ///   remaining ones.
     /// * [`Error::Gone`] if records have been removed, for example by a repair.
     /// * [`Error::Io`] if a read fails. The next call retries it.
+    /// * [`Error::Unconfirmed`] at the end of a read-only log whose writer has crashed. The next call returns `None`.
     pub fn next_record(&mut self) -> Result<Option<Record>> {
         Ok(self.next_ref()?.map(|record| record.to_record()))
     }
@@ -196,17 +211,21 @@ impl Reader {
     /// See [`next_record`](Self::next_record).
     #[inline]
     pub fn next_ref(&mut self) -> Result<Option<RecordRef<'_>>> {
-        match &mut self.scope {
+        let result = match &mut self.scope {
             Scope::Log(reader) => reader.next_ref(),
             Scope::Stream(reader) => {
                 reader.next_ref().map_err(|error| self.name.iter().fold(error, Error::named))
             }
+        };
+        match result {
+            Ok(None) => self.final_error.take().map_or(Ok(None), |error| Err(*error)),
+            result => result,
         }
     }
 
     /// Returns the next record, waiting up to `timeout` (or indefinitely) for one to be committed.
     ///
-    /// Returns `None` on timeout or at the end of the range.
+    /// Returns `None` on timeout or at the end of the range. It also waits for records that are [`Unconfirmed`](Error::Unconfirmed).
     ///
     /// # Errors
     /// In addition to the errors of [`next_record`](Self::next_record), returns [`Error::Closed`] if the log
@@ -214,6 +233,8 @@ impl Reader {
     pub fn wait_record(&mut self, timeout: impl Into<Option<Duration>>) -> Result<Option<Record>> {
         let timeout = timeout.into();
         self.source().appender.check_process()?;
+        // The hidden records arrive once the log has been recovered.
+        self.final_error = None;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             // Load the watermark before reading, so that a concurrent commit is not missed.

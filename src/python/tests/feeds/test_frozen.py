@@ -1,0 +1,143 @@
+"""Stores that earlier releases have filled. ``stores.py`` runs ``check_frozen`` on those that need a client."""
+
+import copy
+import json
+import shutil
+import sqlite3
+import subprocess
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import stratalog
+
+from ..conftest import TIMEOUT, wait_until
+from .pipeline import ROOT, Pipeline, embedding
+from .test_stores import catch_up
+
+FROZEN = ROOT / "tests/data/frozen"
+
+
+def extract(pipeline: Pipeline, release: str) -> None:
+    """Unpack a log and its store in place of the pipeline's, and set the model to what the log contains."""
+    directory = Path(pipeline.log).parent
+    if pipeline.chroma:
+        pipeline.chroma.close()
+        shutil.rmtree(directory / "store")
+    shutil.unpack_archive(FROZEN / release / f"{pipeline.kind}.tar.xz", directory)
+    if pipeline.chroma:
+        pipeline.chroma.start()
+    elif pipeline.kind == "pgvector":
+        psql = [pipeline.postgres_bin / "psql", "-q", "-vON_ERROR_STOP=on", pipeline.store]
+        subprocess.run([*psql, "-c", "create extension vector", "-f", directory / "store.sql"], check=True)
+
+    history = json.loads((directory / "history.json").read_text())
+    pipeline.tenants = ["fork", *{tenant for _, tenant, _ in history if tenant}]
+    for action, tenant, argument in history:
+        rows = pipeline.model.items()
+        if action == "append":
+            pipeline.expect(tenant, argument)
+        elif action == "delete":
+            pipeline.model = {key: row for key, row in rows if key[0] != tenant}
+        elif action == "fork":
+            pipeline.model |= {
+                (argument, id): copy.deepcopy(row) for (name, id), row in rows if name == tenant
+            }
+
+
+def continue_feed(pipeline: Pipeline, store, dimensions: int) -> None:
+    """Feed what was left over, and then a new record of each tenant, with a restart and a purge before each step."""
+    for tenants in [[], ["acme", "reborn", "behind"], ["acme", "quiet", "replaced", "fork"], []]:
+        with pipeline.open_log() as ingest:
+            for info in ingest.collections():
+                ingest.collection(info.id).purge_consumed()
+            for tenant in tenants:
+                records = [{"id": f"new of {len(tenants)}", "embedding": embedding(1, dimensions)}]
+                ingest.collection(tenant).append(records)
+                pipeline.expect(tenant, records)
+            with ingest.feed(store, pipeline.kind) as feed:
+                catch_up(ingest, feed)
+                # No record follows this deletion, so `catch_up` does not wait for it.
+                gone = str(ingest.collection("gone").id)
+                wait_until(lambda gone=gone: gone not in store.positions())
+                assert feed.diverged() == []
+    assert pipeline.dead_letters() == []
+
+
+def check_frozen(pipeline: Pipeline, release: str) -> None:
+    extract(pipeline, release)
+    with pipeline.connect() as create:
+        store = create()
+        assert store.positions() == json.loads(Path(pipeline.log).with_name("positions.json").read_text())
+        continue_feed(pipeline, store, 384)
+    assert pipeline.rows() == pipeline.model
+
+
+def test_packaged_store_is_continued(pipeline):
+    check_frozen(pipeline, "ca9fb172")
+
+
+class UsersStore:
+    """The table of a store that a user has written. Each row is JSON, and the position is the row with the ID 0."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def check(self, record):
+        pass
+
+    def query(self, statement):
+        with closing(sqlite3.connect(self.path, timeout=TIMEOUT)) as database:
+            return database.execute(statement).fetchall()
+
+    def positions(self):
+        return dict(self.query("select collection, row from items where id = 0"))
+
+    @contextmanager
+    def open(self, collection):
+        with closing(sqlite3.connect(self.path, timeout=TIMEOUT)) as database, database:
+            database.execute("begin immediate")
+            yield UsersRows(database, collection)
+
+
+class UsersRows:
+    def __init__(self, database, collection):
+        self.execute = lambda statement, *values: database.execute(
+            statement, [collection, *values]
+        ).fetchall()
+
+    def select(self, id):
+        return [row for (row,) in self.execute("select row from items where collection = ? and id = ?", id)]
+
+    def position(self):
+        return next(iter(self.select(0)), None)
+
+    def read(self, ids):
+        return [stratalog.Row(**json.loads(row)) for id in ids for row in self.select(id)]
+
+    def write(self, changes, position):
+        for id in changes.deletes:
+            self.execute("delete from items where collection = ? and id = ?", id)
+        for row in changes.upserts:
+            vector = None if row.embedding is None else list(map(float, row.embedding))
+            self.execute(
+                "replace into items values (?, ?, ?)",
+                row.id,
+                json.dumps(row._asdict() | {"embedding": vector}),
+            )
+        self.execute("replace into items values (?, 0, ?)", position)
+
+    def erase(self):
+        self.execute("delete from items where collection = ?")
+
+
+def test_store_with_the_old_form_of_positions_is_continued(pipeline):
+    extract(pipeline, "212e45cd")
+    store = UsersStore(Path(pipeline.store, "store.db"))
+    continue_feed(pipeline, store, 3)
+    with pipeline.open_log() as ingest:
+        names = {str(ingest.collection(name).id): name for name in pipeline.tenants}
+    rows = {
+        (names[key], id): json.loads(row) for key, id, row in store.query("select * from items where id != 0")
+    }
+    fields = ["embedding", "document", "uri", "metadata"]
+    assert {key: {field: row[field] for field in fields} for key, row in rows.items()} == pipeline.model
