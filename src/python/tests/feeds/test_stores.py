@@ -44,6 +44,18 @@ class TestEachStore:
         check_store(store, 384)
         assert store.positions() == {}
 
+    @pytest.mark.parametrize("limit", [1, 2, 3, 10])
+    def test_zero_vector_has_the_cosine_distance_1(self, create: Create, limit: int) -> None:
+        store, collection = create(dimensions=2), uuid4()
+        vectors = {"same": [1.0, 0.0], "zero": [0.0, 0.0], "opposite": [-1.0, 0.0]}
+        with store.open(str(collection)) as stored:
+            stored.write(Changes([Row(id, 1, vector, None, None, {}) for id, vector in vectors.items()], []), "1")
+        found = {match.id: match.distance for match in store.search(collection, [1.0, 0.0], limit)}
+        assert list(found) == list(vectors)[:limit]
+        assert list(found.values()) == pytest.approx([0, 1, 2][:limit], abs=1e-6)
+        with pytest.raises(InvalidArgumentError, match="zero vector"):
+            store.search(collection, [0.0, 0.0])
+
     def test_vector_that_cannot_be_normalized_is_rejected(self, create: Create) -> None:
         with Ingest.ephemeral() as ingest:
             ingest.collection("a").append([{"id": "x", "embedding": [1e20] + [0.0] * 383}])

@@ -6,7 +6,7 @@ import json
 import os
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NamedTuple, get_args
 from uuid import UUID, uuid5
@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from .. import _native
 from ..base import StreamName
-from ..errors import InvalidArgumentError, PermanentError
+from ..errors import InvalidArgumentError, PermanentError, WrongProcessError
 from ._arguments import positive_integer, to_vector
 from ._embeddings import Embed, EmbeddingCollection, Model
 from ._protocol import StoredCollection
@@ -41,6 +41,9 @@ class VectorStore(ABC):
 
     Feed each store with a cursor name of its own. Feeds that share a name take turns, so each store would miss records.
 
+    Processes that share a connection receive each other's rows. After a ``fork``, a store that has your client or pool
+    therefore raises ``WrongProcessError``, and the child must create both anew. One that connects by itself keeps working.
+
     Args:
         table: The name of the table, which is created if it is missing. Only the feed may write to it.
         dimensions: The length of each embedding. Without ``embed``, a record with another length is rejected.
@@ -63,12 +66,14 @@ class VectorStore(ABC):
         self._dimensions = positive_integer("dimensions", dimensions)
         self._distance = distance
         self._model = None if embed is None else Model(embed, self._dimensions)
+        self._process = os.getpid()
 
     def search(self, collection: StreamName, query: str | npt.ArrayLike, limit: int = 10) -> list[Match]:
         """Return the rows of one collection that are nearest to ``query``, starting with the nearest.
 
-        A row without an embedding is never returned, and a collection that the store lacks has no rows. For anything more,
-        such as a filter, use the database's own client, as the documentation of each store's class shows.
+        A search is approximate if it uses a vector index, so it can miss some of those rows. A row without an embedding is
+        never returned, and a collection that the store lacks has no rows. A zero vector has the cosine distance 1. For anything
+        more, such as a filter, use the database's own client, as the documentation of each store's class shows.
 
         Args:
             collection: The collection's name, or its ID as a ``UUID`` or a ``CollectionKey``.
@@ -77,7 +82,9 @@ class VectorStore(ABC):
 
         Raises:
             InvalidArgumentError: The query is a text and the store has no ``embed``, or is not a vector of the right length.
+                Or it is zero, and the distance is ``"cosine"``.
         """
+        self._check_process()
         limit = positive_integer("limit", limit)
         if isinstance(query, str):
             if self._model is None:
@@ -85,7 +92,10 @@ class VectorStore(ABC):
                     "query: this store cannot search for a text; pass a vector, or give it embed"
                 )
             query = self._model.embed([query])[0]
-        return self._search(str(_native.Log.stream_id(collection)), to_vector(query, self._dimensions), limit)
+        vector = to_vector(query, self._dimensions)
+        if self._distance == "cosine" and not any(vector):
+            raise InvalidArgumentError("query: a zero vector has no direction, so no row is nearer to it than another")
+        return self._search(str(_native.Log.stream_id(collection)), vector, limit)
 
     def check(self, record: _native.LogRecord, /) -> None:
         """See ``Store.check``."""
@@ -99,19 +109,33 @@ class VectorStore(ABC):
                 raise PermanentError(str(error)) from None
         self._check_fields(record)
 
-    @abstractmethod
-    def positions(self) -> Mapping[str, str]:
+    def positions(self) -> dict[str, str]:
         """See ``Store.positions``."""
+        self._check_process()
+        return self._positions()
 
     @contextmanager
     def open(self, collection: str, /) -> Iterator[StoredCollection]:
         """See ``Store.open``."""
+        self._check_process()
         # Some stores put the ID into a filter or a name, so it must not be an arbitrary text.
         with self._open(str(UUID(collection))) as stored:
             yield stored if self._model is None else EmbeddingCollection(stored, self._model)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._table!r}>"
+
+    def _check_process(self) -> None:
+        """Raise ``WrongProcessError`` if this process has inherited the store's connections."""
+        if os.getpid() != self._process:
+            error = WrongProcessError(
+                f"{self!r} and its client belong to process {self._process}; create both after the fork"
+            )
+            error.opened_by = self._process
+            raise error
+
+    @abstractmethod
+    def _positions(self) -> dict[str, str]: ...
 
     @abstractmethod
     def _open(self, collection: str) -> AbstractContextManager[StoredCollection]: ...

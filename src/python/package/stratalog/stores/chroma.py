@@ -30,7 +30,10 @@ with needs_extra("chroma-store"):
 
 __all__ = ["Chroma"]
 
-_PAGE_SIZE = 1000
+_PAGE_SIZE = 300
+"""The most that Chroma Cloud reads or writes at once."""
+_ROW_QUOTA = re.compile(r"'((Document|URI|ID) size|(Size|Number) of metadata dictionary)[^']*' exceeded quota limit")
+"""The quotas that one row can exceed, as ``quota/mod.rs`` of Chroma words them. The others, such as a full collection, are outages."""
 _MAX_VALUES = 5000
 """Chroma 1.5.9 accepts a row with over 5,461 metadata values or list items, and can then never use its collection again."""
 _SPACES = {"cosine": "cosine", "l2": "l2", "inner_product": "ip"}
@@ -62,7 +65,8 @@ class Chroma(VectorStore):
     write. Run only one process that feeds it, and stop that for a restore. Chroma's client has no timeout, so a server that
     hangs holds up the feed, which shows as lag.
 
-    A record is rejected if its ID is empty, or if its row would have over 5,000 metadata values and list items.
+    A record is rejected if its ID is empty, if its row would have over 5,000 metadata values and list items, or if the row
+    exceeds a quota of Chroma Cloud.
 
     Args:
         client: Your client, such as ``chromadb.HttpClient(host, port)``.
@@ -89,8 +93,7 @@ class Chroma(VectorStore):
         self._shape = _Shape(self._dimensions, distance)
         self.positions()  # This checks the shape of each collection.
 
-    def positions(self) -> dict[str, str]:
-        """See ``Store.positions``."""
+    def _positions(self) -> dict[str, str]:
         pattern = re.compile(re.escape(self._table) + r"-([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})")
         positions = {}
         offset = 0
@@ -151,6 +154,19 @@ class _Shape(NamedTuple):
         return f"{self.dimensions} dimensions, {self.distance}"
 
 
+@contextmanager
+def _blaming_records() -> Iterator[None]:
+    """Raise ``PermanentError`` if Chroma refuses a request because of what it contains."""
+    try:
+        yield
+    except Exception as error:
+        # The client has no class for these errors, but raises them while it handles that of its HTTP library.
+        response = getattr(error.__context__, "response", None)
+        if getattr(response, "status_code", None) == 413 or _ROW_QUOTA.search(str(error)):
+            raise PermanentError(str(error)) from error
+        raise
+
+
 class _Collection:
     def __init__(self, client: Any, name: str, shape: _Shape, found: Any) -> None:
         self._client = client
@@ -165,18 +181,18 @@ class _Collection:
         position: str | None = self._client.get_collection(self._name, embedding_function=None).metadata.get(_POSITION)
         return position
 
-    def read(self, ids: list[str], /) -> Iterator[Row]:
-        if self._chroma is None:
-            return
+    @_blaming_records()
+    def read(self, ids: list[str], /) -> list[Row]:
+        rows: list[Row] = []
         fields = ["embeddings", "documents", "uris", "metadatas"]
-        for page in _pages(ids):
+        for page in _pages([] if self._chroma is None else ids):
             # If a collection's first upsert was cut short, Chroma 1.5.9 fails each request for embeddings until the next write.
-            if not (found := self._chroma.get(page, include=[])["ids"]):
-                continue
-            result = self._chroma.get(found, include=fields)
-            for values in zip(*(result[field] for field in ["ids", *fields]), strict=True):
-                yield _to_row(*values)
+            if found := self._chroma.get(page, include=[])["ids"]:
+                result = self._chroma.get(found, include=fields)
+                rows += (_to_row(*values) for values in zip(*(result[field] for field in ["ids", *fields]), strict=True))
+        return rows
 
+    @_blaming_records()
     def write(self, changes: Changes, position: str, /) -> None:
         if self._chroma is None:
             self._chroma = self._client.create_collection(
@@ -204,20 +220,13 @@ class _Collection:
         ids = [row.id for row in rows]
         old = self._chroma.get(ids, include=["metadatas"])
         removals = {id: dict.fromkeys(metadata) for id, metadata in zip(old["ids"], old["metadatas"], strict=True)}
-        try:
-            self._chroma.upsert(
-                ids,
-                embeddings=[self._to_vector(row) for row in rows],
-                metadatas=[removals.get(row.id, {}) | _to_metadata(row) for row in rows],
-                documents=[row.document or "" for row in rows],
-                uris=[row.uri or "" for row in rows],
-            )
-        except Exception as error:
-            # The client has no class for this error, but raises it while it handles that of its HTTP library.
-            response = getattr(error.__context__, "response", None)
-            if getattr(response, "status_code", None) == 413:
-                raise PermanentError(str(error)) from error
-            raise
+        self._chroma.upsert(
+            ids,
+            embeddings=[self._to_vector(row) for row in rows],
+            metadatas=[removals.get(row.id, {}) | _to_metadata(row) for row in rows],
+            documents=[row.document or "" for row in rows],
+            uris=[row.uri or "" for row in rows],
+        )
 
     def _to_vector(self, row: Row) -> list[float]:
         if row.embedding is not None:

@@ -86,8 +86,7 @@ class LanceDB(VectorStore):
         self._write_lock = threading.Lock()  # Concurrent writes to a table conflict with each other.
         self._prepare()
 
-    def positions(self) -> dict[str, str]:
-        """See ``Store.positions``."""
+    def _positions(self) -> dict[str, str]:
         with self._write_lock:
             query = self._prepare().search().where("position is not null").select(["key", "position"]).limit(None)
             return {item["key"]: item["position"] for item in query.to_list(timeout=_TIMEOUT)}
@@ -104,10 +103,18 @@ class LanceDB(VectorStore):
             self._sync()
 
     def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
+        def nearest(vector: list[float], distance: str) -> Any:
+            query = table.search(vector, vector_column_name="embedding").distance_type(distance)
+            return query.where(f"collection = '{collection}' and embedding is not null").limit(limit)
+
         table: Any = self._database.open_table(self._table)
-        query = table.search(vector, vector_column_name="embedding").distance_type(_DISTANCES[self._distance])
-        query = query.where(f"collection = '{collection}' and embedding is not null").limit(limit)
-        return [self._to_match(item) for item in query.to_list(timeout=_TIMEOUT)]
+        items = nearest(vector, _DISTANCES[self._distance]).to_list(timeout=_TIMEOUT)
+        if self._distance == "cosine" and (len(items) < limit or items[-1]["_distance"] > 1):
+            # LanceDB omits zero vectors, whose cosine is NaN.
+            shortest = nearest([0.0] * self._dimensions, "l2").to_list(timeout=_TIMEOUT)
+            items += [item | {"_distance": 1.0} for item in shortest if not any(item["embedding"])]
+            items.sort(key=lambda item: item["_distance"])
+        return [self._to_match(item) for item in items[:limit]]
 
     def _to_match(self, item: dict[str, Any]) -> Match:
         distance = item["_distance"]

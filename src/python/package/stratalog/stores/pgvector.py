@@ -7,31 +7,30 @@ from __future__ import annotations
 
 import json
 import math
-import socket
-import threading
-import weakref
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from contextlib import contextmanager
+from typing import Any, Self
 
 from .._native import LogRecord
-from ..errors import InvalidArgumentError, PermanentError, TimedOutError
+from ..errors import InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
 from ._arguments import to_vector
 from ._embeddings import Embed
+from ._postgres_pool import Pool
 from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, to_json
 
 with needs_extra("pgvector"):
     import psycopg
-    from psycopg.conninfo import conninfo_to_dict, make_conninfo
-    from psycopg.rows import tuple_row
     from psycopg.types.json import set_json_loads
     from psycopg_pool import ConnectionPool
 
 __all__ = ["PgVector"]
 
-_MAX_WRITERS = 4
-"""The number of collections that are written at once. The rest of the pool remains for searches."""
+_MAX_EXACT_ROWS = 20_000
+"""The size up to which a collection is searched exactly. The shared index misses many rows of a small one."""
+_MIN_CANDIDATES = 200
+"""The width of a search in the index. pgvector's default is 40, and its maximum is 1,000."""
 _MAX_ID_BYTES = 2000
 """An entry of a B-tree index has at most 2,704 bytes."""
 _MAX_INDEXED_DIMENSIONS = 2000
@@ -40,19 +39,6 @@ _MAX_INDEXED_DIMENSIONS = 2000
 _OPERATORS = {"cosine": "<=>", "l2": "<->", "inner_product": "<#>"}
 _OPERATOR_CLASSES = {"cosine": "vector_cosine_ops", "l2": "vector_l2_ops", "inner_product": "vector_ip_ops"}
 
-_CONNECTION_DEFAULTS = {
-    # After a failover, the former primary may come back as a standby.
-    "target_session_attrs": "read-write",
-    # These end the setup of a connection to a server that has disappeared from the network.
-    "connect_timeout": "10",
-    "keepalives_idle": "10",
-    "keepalives_interval": "5",
-    "tcp_user_timeout": "30000",
-}
-
-# Behind PgBouncer, a setting must not outlive its transaction.
-_BEGIN = """select to_regclass(%(table)s) is not null, set_config('statement_timeout', %(timeout)s, true),
-    set_config('idle_in_transaction_session_timeout', %(timeout)s, true)"""
 _COLUMNS = """select attname::text, format_type(atttypid, atttypmod) from pg_attribute
     where attrelid = to_regclass(%s) and attnum > 0 and not attisdropped"""
 _UNIQUE_KEYS = """select string_agg(attname, ',' order by attname) from pg_index
@@ -74,9 +60,9 @@ class PgVector(VectorStore):
         order by embedding <=> %(vector)s::vector limit 10;
         commit;
 
-    Here ``collection`` is ``ingest.collection(name).id``. All collections share the index, whose scan gives up if too
-    many rows of the others are nearer. If that query returns too few rows, ``search`` therefore repeats it without the
-    index, as with ``order by (embedding <=> %(vector)s::vector) + 0``.
+    Here ``collection`` is ``ingest.collection(name).id``. All collections share the index, whose scan misses rows if many
+    of the others are nearer. ``search`` therefore widens it with ``hnsw.ef_search = 200``. If the collection has at most
+    20,000 rows, or the scan finds too few, it searches exactly, as with ``order by (embedding <=> %(vector)s::vector) + 0``.
 
     Up to four collections are written at once. Opening the log with ``max_callback_threads=4`` can raise the rate, because
     the other collections' batches then keep growing while they wait.
@@ -85,7 +71,7 @@ class PgVector(VectorStore):
 
     Args:
         database: A connection string, or your own ``psycopg_pool.ConnectionPool``. Behind PgBouncer, create your pool with
-            ``kwargs={"prepare_threshold": None}``.
+            ``kwargs={"prepare_threshold": None}``. A string with a single host may name a standby, for searches.
         table: The table's name, which is case-sensitive, and may start with a schema and a dot.
         timeout: The number of seconds that one transaction may take. That includes the call of ``embed`` for its batch.
 
@@ -105,19 +91,8 @@ class PgVector(VectorStore):
         super().__init__(table, dimensions, distance, embed)
         if not 0 < timeout < math.inf:
             raise InvalidArgumentError(f"timeout: expected a positive number of seconds, found {timeout!r}")
-        self._timeout = timeout
         self._name = ".".join(f'"{part}"' for part in table.split("."))
-        self._close_pool = None
-        if isinstance(database, str):
-            self._pool = _open_pool(database)
-            self._close_pool = weakref.finalize(self, self._pool.close)
-        elif isinstance(database, ConnectionPool):
-            self._pool = database
-        else:
-            raise InvalidArgumentError(
-                f"database: expected a connection string or a ConnectionPool, found {type(database)}"
-            )
-        self._writers = threading.Semaphore(max(1, min(_MAX_WRITERS, self._pool.max_size - 1)))
+        self._pool = Pool(database, timeout)
         try:
             self._check_shape()
         except BaseException:
@@ -126,11 +101,22 @@ class PgVector(VectorStore):
 
     def close(self) -> None:
         """Close the connections, unless they belong to your own pool. This also happens when the store is collected."""
-        if self._close_pool is not None:
-            self._close_pool()
+        self._pool.close()
 
-    def positions(self) -> dict[str, str]:
-        """See ``Store.positions``."""
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _check_process(self) -> None:
+        # If two threads of a child get here, one of the new pools is collected.
+        if os.getpid() != self._process and (pool := self._pool.for_child()):
+            self._pool = pool
+            self._process = os.getpid()
+        super()._check_process()
+
+    def _positions(self) -> dict[str, str]:
         with self._transaction() as cursor:
             return dict(cursor.execute(f"select collection::text, position from {self._name} where id is null"))
 
@@ -146,14 +132,9 @@ class PgVector(VectorStore):
 
     @contextmanager
     def _open(self, collection: str) -> Iterator[_Collection]:
-        if not self._writers.acquire(timeout=self._timeout):
-            raise TimedOutError(f"other collections have kept the store's connections busy for {self._timeout} s")
-        try:
-            with self._transaction() as cursor:
-                cursor.execute("select pg_advisory_xact_lock(hashtext(%s), hashtext(%s))", [self._name, collection])
-                yield _Collection(cursor, self._name, self._dimensions, collection)
-        finally:
-            self._writers.release()
+        with self._pool.writer(), self._transaction() as cursor:
+            cursor.execute("select pg_advisory_xact_lock(hashtext(%s), hashtext(%s))", [self._name, collection])
+            yield _Collection(cursor, self._name, self._dimensions, collection)
 
     def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
         def select(distance: str) -> list[Match]:
@@ -162,26 +143,24 @@ class PgVector(VectorStore):
             return [Match(*values) for values in cursor.execute(query, [vector, collection, limit])]
 
         distance = f"(embedding {_OPERATORS[self._distance]} %s::vector)"
+        prepare = f"""select count(*) > {_MAX_EXACT_ROWS}, set_config('hnsw.iterative_scan', 'strict_order', true),
+            set_config('hnsw.ef_search', '{_MIN_CANDIDATES}', true)
+            from (select from {self._name} where collection = %s and id is not null limit {_MAX_EXACT_ROWS + 1}) first_rows"""
         with self._transaction() as cursor:
-            cursor.execute("set local hnsw.iterative_scan = strict_order")
-            matches = select(distance)
-            # The addition keeps the server from using the vector index.
-            return matches if len(matches) == limit else select(f"{distance} + 0")
+            [(is_large, *_)] = cursor.execute(prepare, [collection])
+            matches = select(distance) if is_large else []
+            if len(matches) == limit and not math.isnan(matches[-1].distance):
+                return matches
+            # The server cannot use the vector index for this expression. The cosine of a zero vector is NaN.
+            return select(f"coalesce(nullif({distance}, 'NaN'), 1)")
 
     @contextmanager
     def _transaction(self) -> Iterator[psycopg.Cursor[Any]]:
-        with self._pool.connection() as connection, _deadline(connection.fileno(), self._timeout):
-            try:
-                with connection.transaction(), connection.cursor(binary=True, row_factory=tuple_row) as cursor:
-                    set_json_loads(_parse_json, cursor)
-                    settings = {"table": self._name, "timeout": f"{math.ceil(self._timeout * 1000)}ms"}
-                    [(has_table, *_)] = cursor.execute(_BEGIN, settings)
-                    if not has_table:
-                        connection.execute(self._schema(), prepare=False)
-                    yield cursor
-            except psycopg.errors.ReadOnlySqlTransaction:
-                connection.close()  # The pool then connects again, and may find the new primary.
-                raise
+        with self._pool.transaction(self._name) as (cursor, has_table):
+            set_json_loads(_parse_json, cursor)
+            if not has_table:
+                cursor.connection.execute(self._schema(), prepare=False)
+            yield cursor
 
     def _columns(self) -> dict[str, str]:
         return {
@@ -270,48 +249,3 @@ class _Collection:
 def _parse_json(text: str | bytes) -> Any:
     """Parse metadata. PostgreSQL writes a large float without an exponent, and no integer in a record has over 64 bits."""
     return json.loads(text, parse_int=lambda digits: int(digits) if abs(int(digits)) <= 2**63 else float(digits))
-
-
-def _open_pool(database: str) -> ConnectionPool[Any]:
-    given = conninfo_to_dict(database)
-    conninfo = make_conninfo(
-        database, **{name: value for name, value in _CONNECTION_DEFAULTS.items() if name not in given}
-    )
-    # A pool would hide the reason, such as a wrong password, behind its timeout.
-    psycopg.connect(conninfo).close()
-    return ConnectionPool(
-        conninfo,
-        kwargs={"prepare_threshold": None},  # Behind PgBouncer, a prepared statement must not outlive its transaction.
-        min_size=_MAX_WRITERS + 1,
-        max_size=2 * _MAX_WRITERS,
-        timeout=5,
-        reconnect_timeout=5,
-        open=True,
-    )
-
-
-@contextmanager
-def _deadline(descriptor: int, seconds: float) -> Iterator[None]:
-    """Cut a connection if the block takes too long. A server that hangs cannot enforce its own timeouts."""
-    has_expired = threading.Event()
-
-    def cut() -> None:
-        has_expired.set()
-        with suppress(OSError):  # The server may have been quicker.
-            link.shutdown(socket.SHUT_RDWR)
-
-    with socket.socket(fileno=socket.dup(descriptor)) as link:
-        timer = threading.Timer(seconds, cut)
-        timer.daemon = True
-        timer.start()
-        try:
-            yield
-        except psycopg.Error as error:
-            if has_expired.is_set():
-                raise TimedOutError(
-                    f"a transaction has taken more than {seconds} s; if the server is healthy and the model is slow, "
-                    "raise the store's timeout, or lower the feed's max_batch_records"
-                ) from error
-            raise
-        finally:
-            timer.cancel()

@@ -46,7 +46,10 @@ _DISTANCES = {"cosine": models.Distance.COSINE, "l2": models.Distance.EUCLID, "i
 _INDEXES: dict[str, Any] = {
     "collection": models.KeywordIndexParams(type=models.KeywordIndexType.KEYWORD, is_tenant=True),
     "is_position": models.PayloadSchemaType.BOOL,
+    "position": models.PayloadSchemaType.KEYWORD,
+    "token": models.PayloadSchemaType.KEYWORD,
 }
+"""The fields that filters use. Strict mode, which Qdrant Cloud turns on, refuses a filter on a field without an index."""
 
 
 class Qdrant(VectorStore):
@@ -61,14 +64,14 @@ class Qdrant(VectorStore):
     Here ``collection`` is ``str(ingest.collection(name).id)``.
 
     Qdrant has no transactions. A late write is rejected if the position has changed before it starts. If that happens while
-    it runs, the write removes the position, and the feed delivers the collection again, which needs its unpurged records.
+    it runs, its own request removes the position, and the feed delivers the collection again, which needs its unpurged records.
 
     A record is rejected if it has NaN or infinity in its metadata.
 
     Args:
         client: Your client, such as ``QdrantClient(url, timeout=30)``. A client in local mode is not thread-safe, so use it
             only through stores while the feed runs. On macOS, it also needs ``force_disable_check_same_thread=True``.
-        table: The name of the collection in Qdrant.
+        table: The name of the collection in Qdrant. To choose its shards, create it first, with a vector named ``embedding``.
 
     ``VectorStore`` describes the other arguments.
     """
@@ -92,8 +95,7 @@ class Qdrant(VectorStore):
             self._check_points()
             self._prepare()
 
-    def positions(self) -> dict[str, str]:
-        """See ``Store.positions``."""
+    def _positions(self) -> dict[str, str]:
         positions = {}
         offset = None
         with self._lock:
@@ -129,11 +131,11 @@ class Qdrant(VectorStore):
 
     def _check_points(self) -> None:
         """Refuse a collection that the application has filled."""
-        lacks_fields = [models.IsEmptyCondition(is_empty=models.PayloadField(key=key)) for key in _INDEXES]
         if self._client.collection_exists(self._table):
-            points, _ = self._client.scroll(self._table, models.Filter(must=[*lacks_fields]), 1)
-            if points:
-                raise self._other_shape(f"the point {points[0].id}, which no feed has written")
+            # The indexes that a filter would need must not be created in somebody else's collection.
+            points, _ = self._client.scroll(self._table, limit=_PAGE_SIZE, with_payload=["collection", "is_position"])
+            if foreign := next((point for point in points if not point.payload), None):
+                raise self._other_shape(f"the point {foreign.id}, which no feed has written")
 
     def _prepare(self) -> None:
         """Create the collection and its indexes if they are missing, as after a loss, and check its shape."""
@@ -190,13 +192,11 @@ class _Collection:
         # A restore or another writer replaces this token, so that the new position is then not stored.
         token = str(uuid4())
         if self._position is None:
-            self._upsert(
-                [models.PointStruct(id=self._collection, vector={}, payload={"is_position": True, "token": token})]
-            )
+            first = models.PointStruct(id=self._collection, vector={}, payload={"is_position": True, "token": token})
+            self._client.upsert(self._table, [first], wait=True)
         else:
             self._update_position({"token": token}, _having(position=self._position))
-        self._delete(self._keys(changes.deletes))
-        self._upsert(points)
+        self._change_rows(self._keys(changes.deletes), points, token)
         self._update_position({"position": position}, _having(token=token))
 
         found = self._read_position()
@@ -225,11 +225,20 @@ class _Collection:
         point = models.Filter(must=[models.HasIdCondition(has_id=[self._collection]), condition])
         self._client.set_payload(self._table, payload, point, wait=True)
 
-    def _upsert(self, points: list[models.PointStruct]) -> None:
-        if not points:
+    def _change_rows(self, deletes: list[Any], points: list[models.PointStruct], token: str) -> None:
+        operations: list[models.UpdateOperation] = []
+        if deletes:
+            operations.append(models.DeleteOperation(delete=models.PointIdsList(points=deletes)))
+        if points:
+            operations.append(models.UpsertOperation(upsert=models.PointsList(points=points)))
+        if not operations:
             return
+        # A request that has timed out can still arrive after newer ones, when its sender no longer checks the result.
+        position = models.HasIdCondition(has_id=[self._collection])
+        if_overtaken = models.FilterSelector(filter=models.Filter(must=[position], must_not=[_having(token=token)]))
+        operations.append(models.DeleteOperation(delete=if_overtaken))
         try:
-            self._client.upsert(self._table, points, wait=True)
+            self._client.batch_update_points(self._table, operations, wait=True)
         except UnexpectedResponse as error:
             # Qdrant answers 400 if a request is too large, but also if it is full, which is only an outage.
             if error.status_code == 413 or b"larger than allowed" in error.content:

@@ -6,9 +6,8 @@ import heapq
 import json
 import os
 import sqlite3
-import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
 
 import numpy as np
 import numpy.typing as npt
@@ -17,13 +16,12 @@ from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
 from ._arguments import to_vector
 from ._embeddings import Embed
+from ._sqlite_file import connect
 from ._vector_store import Distance, Match, VectorStore, to_json
 
 __all__ = ["SQLite"]
 
-_TIMEOUT_SECONDS = 30
 _FLOAT = np.dtype("<f4")
-_CREATION_LOCK = threading.Lock()
 
 # The constraints create the indexes. An index with a name of its own would keep that name when the table is renamed.
 _DEFINITION = """(
@@ -62,13 +60,13 @@ class SQLite(VectorStore):
         if os.fspath(path) in ("", ":memory:"):
             raise InvalidArgumentError("path: each transaction has its own connection, so the database must be a file")
         self._path = os.path.abspath(path)
-        # SQLite has one writer at a time, and lets the others poll, so that they can starve.
-        self._write_lock = threading.Lock()
         with self._connect():
             pass
 
-    def positions(self) -> dict[str, str]:
-        """See ``Store.positions``."""
+    def _check_process(self) -> None:
+        """Each transaction has its own connection."""
+
+    def _positions(self) -> dict[str, str]:
         # Unlike `is not null`, this condition lets SQLite skip the other rows in the index.
         select = f"""select collection, position from "{self._table}" where position >= ''"""
         with self._connect() as connection:
@@ -76,7 +74,7 @@ class SQLite(VectorStore):
 
     @contextmanager
     def _open(self, collection: str) -> Iterator[_Collection]:
-        with self._write_lock, self._connect() as connection:
+        with self._connect(writes=True) as connection:
             connection.execute("begin immediate")
             yield _Collection(connection, self._table, self._dimensions, collection)
             connection.execute("commit")
@@ -93,11 +91,9 @@ class SQLite(VectorStore):
             return heapq.nsmallest(limit, matches, key=lambda match: match.distance)
 
     @contextmanager
-    def _connect(self) -> Iterator[sqlite3.Connection]:
-        """Connect to whichever file is at the path now. Closing the connection rolls back an open transaction."""
+    def _connect(self, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
         definition = _DEFINITION.format(dimensions=self._dimensions)
-        _create_private_file(self._path)
-        with closing(sqlite3.connect(self._path, timeout=_TIMEOUT_SECONDS, isolation_level=None)) as connection:
+        with connect(self._path, writes=writes) as connection:
             connection.execute(f'create table if not exists "{self._table}" {definition}')
             # SQLite ignores the case of a name, so two stores could otherwise share a table.
             select = "select name, sql from sqlite_master where name = ? collate nocase"
@@ -141,14 +137,6 @@ class _Collection:
     def _to_values(self, row: Row) -> tuple[object, ...]:
         blob = None if row.embedding is None else np.array(to_vector(row.embedding, self._dimensions), _FLOAT).tobytes()
         return self._collection, row.id, row.seq_id, blob, row.document, row.uri, to_json(row.metadata)
-
-
-def _create_private_file(path: str) -> None:
-    """Create the database's file if it is missing. SQLite would let every user read it, and gives its journal the same mode."""
-    # Closing a descriptor would release the locks of a connection that another thread has opened meanwhile.
-    with _CREATION_LOCK, suppress(OSError):  # The file exists, or else SQLite reports the cause.
-        if not os.path.exists(path):
-            os.close(os.open(os.path.realpath(path), os.O_CREAT | os.O_EXCL, 0o600))
 
 
 def _distance(distance: Distance, query: npt.NDArray[np.float64], blob: bytes) -> float:
