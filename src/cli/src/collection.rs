@@ -32,7 +32,7 @@ pub(crate) fn resembles_id(name: &str) -> bool {
 
 /// What to do about a cursor that a deletion blocks.
 pub(crate) const SKIP_HELP: &str = "erase the deleted records from the consumer's store or output, and then run `cursors` with \
-                                    --advance NAME --to 0 --skip-deletion";
+                                    --collection NAME --advance CURSOR --to 0 --skip-deletion";
 
 /// Display names for the collections in a log.
 #[derive(Debug)]
@@ -115,8 +115,8 @@ pub(crate) fn is_at_deletion(log: &Ingest, cursor: &Cursor) -> stratalog::Result
 /// Returns the refusal to move or remove a cursor that [is at a deletion](is_at_deletion).
 pub(crate) fn waiting_deletion(collection: &StreamName, cursor: &str) -> CliError {
     CliError::failed(format!(
-        "the consumer of cursor {cursor:?} has yet to learn that collection {} was deleted; after this command it \
-         never would, and its store would keep the deleted records",
+        "the consumer of cursor {cursor:?} has yet to learn that collection {} was deleted, so its store may \
+         still have the deleted records",
         escape_control(&spell(collection))
     ))
 }

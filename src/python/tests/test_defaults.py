@@ -40,6 +40,10 @@ def test_search_takes_a_name_or_an_id_but_not_its_text(ingest, tmp_path):
 
 
 def test_absent_consumer_stops_at_a_deletion(ingest):
+    async def follow():
+        async with tenant.follow("index") as batches:
+            await anext(batches)
+
     tenant = ingest.collection("tenant")
     cursor = tenant.cursor("index")
     cursor.advance(tenant.append([{"id": "old"}])[-1])
@@ -47,7 +51,7 @@ def test_absent_consumer_stops_at_a_deletion(ingest):
     last = tenant.append([{"id": "new"}])[-1]
     for call in [
         lambda: tenant.subscribe(lambda records: None, "index"),
-        lambda: asyncio.run(anext(tenant.follow("index"))),
+        lambda: asyncio.run(follow()),
         lambda: tenant.cursor("index").advance(last),
         lambda: list(tenant.read("index")),
         cursor.open,
@@ -118,3 +122,7 @@ def test_closed_log_has_no_open_file(tmp_path, read_only):
     targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
     assert [target for target in targets if target.startswith(str(tmp_path))] == []
     assert str(tmp_path) not in Path("/proc/self/maps").read_text()
+
+
+def test_name_is_escaped_in_repr(ingest):
+    assert repr(ingest.collection("a\n\x1b[2J")) == "<Collection 'a\\n\\x1b[2J'>"
