@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
-use stratalog::internal::{CHROMA_CURSORS, CHROMA_RETENTION_CURSOR, waiting_deletion_error};
+use stratalog::internal::{CHROMA_CURSORS, CHROMA_RETENTION_CURSOR};
 use stratalog::{Result, StreamId};
+use uuid::Uuid;
 
-use crate::query::{Outcome, Query, get_id, params, uuid};
+use crate::query::{Outcome, Query, params, uuid};
 use crate::store::Store;
 
 /// Wraps a call that deletes collection $1 as request $3 of caller $2.
@@ -37,8 +38,30 @@ const DELETE: &str = keeping_cursors!("delete_collections($1, $2, $3)");
 const DELETE_IF_EMPTY: &str = keeping_cursors!("delete_if_empty($1, $2, $3)");
 /// Creating a cursor takes the same lock.
 const LOCK: &str = "select id from lock_collection($1)";
-const WAITING: &str = "
-    select distinct id from collections join cursors on collection = id where id = any($1) and log_offset < deleted_offset";
+const LOCK_ALL: &str = "select id from collections where id = any($1) order by id for no key update";
+
+/// Whether a deletion of the collection `target` waits for a cursor. The schema's functions know only of those that are log-wide,
+/// and would move another one if they skipped log offsets.
+macro_rules! deletion_waits {
+    () => {
+        "exists (select from collections join cursors on collection = id where id = target and log_offset < deleted_offset)"
+    };
+}
+
+const CONTINUE: &str = concat!(
+    "select continued.* from (select $1::uuid as target) wanted, report(null, case
+        when $2 > (select next_offset from collections where id = target) and ",
+    deletion_waits!(),
+    " then result('deletion_waits') else continue_collection(target, $2) end) continued"
+);
+const CONTINUE_ALL: &str = concat!(
+    "select continue_collections(array_agg(target) filter (where not waits), array_agg(start) filter (where not waits),
+            array_agg(cursor_name) filter (where not waits))
+        || array_agg(target) filter (where waits) as refused
+    from (select *, ",
+    deletion_waits!(),
+    " as waits from unnest($1::uuid[], $2::bigint[], $3::bytea[]) starts (target, start, cursor_name)) wanted"
+);
 
 pub(crate) fn delete(store: &Arc<Store>, id: StreamId) -> Result<()> {
     run(store, DELETE, id).map(drop)
@@ -63,14 +86,14 @@ fn run(store: &Arc<Store>, sql: &'static str, id: StreamId) -> Result<bool> {
     Ok(matches!(response.outcome()?.0, Outcome::Done(..)))
 }
 
-/// Returns those of the collections whose deletion waits for a cursor that is not log-wide. The schema's functions do not know
-/// of such a cursor, and would move it if they skipped log offsets.
-pub(crate) fn waiting(store: &Arc<Store>, ids: impl Iterator<Item = StreamId>) -> Result<Vec<StreamId>> {
-    let response = store.call(Query::read(WAITING, params![Vec::from_iter(ids.map(uuid))]))?;
-    response.rows.iter().map(|row| get_id(row, "id")).collect()
+/// Returns the query that sets a collection's next log offset, unless its deletion waits for a cursor.
+pub(crate) fn continue_query(id: StreamId, next: i64) -> Query {
+    let lock = Some(Box::new(Query::maintenance(LOCK, params![uuid(id)])));
+    Query { lock, ..Query::write(CONTINUE, params![uuid(id), next]) }
 }
 
-/// Fails if the collection is one of those that [`waiting`] returns.
-pub(crate) fn check_none_waits(store: &Arc<Store>, id: StreamId) -> Result<()> {
-    if waiting(store, [id].into_iter())?.is_empty() { Ok(()) } else { Err(waiting_deletion_error(id)) }
+/// Like [`continue_query`] for many collections, each of which may get a cursor. Its column `refused` lists those that it leaves.
+pub(crate) fn continue_all_query(ids: Vec<Uuid>, next: Vec<i64>, cursors: Vec<Option<Vec<u8>>>) -> Query {
+    let lock = Some(Box::new(Query::maintenance(LOCK_ALL, params![ids.clone()])));
+    Query { lock, ..Query::write(CONTINUE_ALL, params![ids, next, cursors]) }
 }
