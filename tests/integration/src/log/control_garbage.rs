@@ -207,7 +207,7 @@ fn run_quiet_tenants(log: &Log, storage: &ClockedStorage, days: u64) {
     }
 }
 
-/// Each tenant's records are less than 4 KiB from another's, which once hid the control frames between them.
+/// Each tenant's records are less than 4 KiB from another's, so the control frames between them are easy to miss.
 fn check_quiet_tenants(days: u64) {
     let storage = ClockedStorage::at(0);
     let log = open(&Options::new().maintenance(Maintenance::Caller).max_disk_bytes(16 << 20), &storage);
