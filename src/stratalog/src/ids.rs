@@ -120,7 +120,9 @@ impl StreamId {
     const LEASE_PREFIX: [u8; 8] = 0xa11c_011e_1ea5_8e00_u64.to_be_bytes();
 
     /// Returns the reserved stream that holds the lease of the log-wide cursor `name`.
-    pub(crate) fn lease_of(name: &str) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lease_of(name: &str) -> Self {
         let mut id = Self::named(name);
         id.0[..8].copy_from_slice(&Self::LEASE_PREFIX);
         id

@@ -42,10 +42,10 @@ type Hook = Arc<dyn Fn(&MemoryStore, Point, StreamId) -> StoreResult + Send + Sy
 /// A store that calls a hook at each [`Point`]. It rejects a [`BAD_DOCUMENT`], and any ID with a colon.
 #[derive(Default)]
 pub struct MemoryStore {
-    tables: Mutex<Tables>,
+    tables: Arc<Mutex<Tables>>,
     has_transactions: bool,
     /// The number of restores, each of which aborts the running transactions.
-    restores: AtomicU64,
+    restores: Arc<AtomicU64>,
     hook: Mutex<Option<Hook>>,
 }
 
@@ -53,6 +53,17 @@ impl MemoryStore {
     /// Creates an empty store. Without transactions, each change takes effect at once.
     pub fn new(has_transactions: bool) -> Arc<Self> {
         Arc::new(MemoryStore { has_transactions, ..MemoryStore::default() })
+    }
+
+    /// Returns another process's connection to this store, which has a hook of its own.
+    pub fn connect(&self) -> Arc<Self> {
+        let (tables, restores) = (Arc::clone(&self.tables), Arc::clone(&self.restores));
+        Arc::new(MemoryStore {
+            tables,
+            restores,
+            has_transactions: self.has_transactions,
+            hook: Mutex::default(),
+        })
     }
 
     /// Sets the hook, whose error fails the call. It receives the collection, or [`StreamId::ALL`].
@@ -65,6 +76,11 @@ impl MemoryStore {
 
     pub fn back_up(&self) -> Tables {
         self.tables.lock().clone()
+    }
+
+    /// Returns the content without the label, which each feed writes anew.
+    pub fn collections(&self) -> Tables {
+        self.back_up().into_iter().filter(|(id, _)| *id != StreamId::ALL).collect()
     }
 
     pub fn restore(&self, backup: &Tables) {

@@ -41,7 +41,7 @@ def check_store(store: Store, dimensions: int | None) -> None:
 
     * **Crashes.** Each row must be written atomically, before the position, and durably by the end of the block.
     * **Restores.** Whatever loses or restores the rows must do the same to their position.
-    * **Late writes,** by a process that was paused, or by a call that has timed out.
+    * **Late writes,** by a call that has timed out, or by a transaction that does not exclude the other writers.
     * **Reads that fail silently,** as when a database with a shard down returns only some of the rows.
     * **Limits beyond its sizes,** such as a ``positions`` or an ``erase`` that stops after 1,000 results.
 

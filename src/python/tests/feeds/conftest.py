@@ -2,9 +2,10 @@
 
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -23,13 +24,19 @@ def log() -> str:
     return "directory"
 
 
-@pytest.fixture
-def postgres() -> Iterator[list[str]]:
+@contextmanager
+def postgres_server(*variables: str) -> Iterator[list[str]]:
     """Start a server with pgvector, and yield its URL, the script that stops and starts it, and its programs."""
     script = 'echo "$TEST_POSTGRES"; echo "$TEST_CLUSTER/node"; echo "$TEST_POSTGRES_BIN"; exec cat'
-    command = ["env", "TEST_SERVER=pgvector", ROOT / "src/postgres/cluster", "--one", "sh", "-c", script]
+    command = ["env", "TEST_SERVER=pgvector", *variables, ROOT / "src/postgres/cluster", "--one", "sh", "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as cluster:
         yield [cluster.stdout.readline().strip() for _ in range(3)]
+
+
+@pytest.fixture
+def postgres() -> Iterator[list[str]]:
+    with postgres_server() as server:
+        yield server
 
 
 @pytest.fixture
@@ -43,6 +50,9 @@ def pipeline(kind: str, log: str, request: pytest.FixtureRequest, tmp_path: Path
         elif kind == "chroma":
             pipeline.chroma = stack.enter_context(closing(ChromaServer(tmp_path / "store")))
             pipeline.store = pipeline.chroma.url
+        elif kind == "qdrant-server":
+            pipeline.store = f"stratalog-test-{uuid4().hex[:8]}"  # The names of the test's collections start with this.
+            stack.callback(pipeline.lose_store)
         yield pipeline
 
 

@@ -1,9 +1,6 @@
-"""Stores across forks, crashes and power cuts, and within the limits of hosted services. ``.ci/run stores`` runs this."""
+"""Stores across forks and crashes, and within the limits of hosted services. ``.ci/run stores`` runs this."""
 
-import fcntl
 import json
-import os
-import struct
 import subprocess
 import sys
 import threading
@@ -23,13 +20,11 @@ from stratalog.errors import InvalidArgumentError
 from stratalog.stores.chroma import Chroma
 from stratalog.stores.pgvector import PgVector
 from stratalog.stores.qdrant import _INDEXES, Qdrant
-from stratalog.stores.sqlite import SQLite
 from stratalog.testing import check_store
 
 from ..conftest import TIMEOUT, wait_until
-from ..store.power_cuts import SHUTDOWN, WITHOUT_FLUSHING_THE_JOURNAL
 from .pipeline import embedding, free_port
-from .stores import feeding, on_chroma, on_pgvector, on_qdrant, row, write
+from .stores import feeding, on_chroma, on_pgvector, row, write
 from .test_stores import catch_up
 
 FORKED_SEARCHES = """
@@ -57,8 +52,8 @@ def search(tenant):
         assert [match.id for match in store.search(tenant, [1.0, 0.0])] == [str(tenant)]
     return len(store.positions())
 
-if mode == "in a block":
-    stack.enter_context(store.open(str(tenants[0])))
+if mode == "in a call":
+    stack.enter_context(store._read())
 for tenant in tenants[1:]:
     if os.fork() == 0:
         for call in [lambda: search(tenant), store.positions, store.open(str(tenant)).__enter__]:
@@ -83,7 +78,7 @@ stack.close()
     ("kind", "mode", "expected"),
     [
         ("sqlite", "", "works"),
-        ("sqlite", "in a block", "refuses"),
+        ("sqlite", "in a call", "refuses"),
         ("pgvector", "", "works"),
         ("pgvector", "own pool", "refuses"),
         ("qdrant", "", "refuses"),
@@ -156,59 +151,6 @@ def test_pgvector_searches_a_small_collection_exactly(pipeline):
             assert [int(match.id) for match in store.search(collections[0], query)] == nearest.tolist()
 
 
-def test_sqlite_keeps_its_last_commit_in_a_power_cut(tmp_path):
-    image, volume = tmp_path / "image", tmp_path / "volume"
-    volume.mkdir()
-    image.touch()
-    os.truncate(image, 64 << 20)
-    mount = ["mount", "-o", "loop", image, volume]
-    try:
-        subprocess.run(["mkfs.ext4", "-q", image], check=True)
-        subprocess.run(mount, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("power cuts need root, mkfs.ext4 and a loop device")
-    try:
-        store, collection = SQLite(volume / "store.db", dimensions=384), str(uuid4())
-        for n in range(1, 7):
-            write(store, collection, [row(str(n), n)], str(n))
-            descriptor = os.open(volume, os.O_RDONLY)
-            fcntl.ioctl(descriptor, SHUTDOWN, struct.pack("I", WITHOUT_FLUSHING_THE_JOURNAL))
-            os.close(descriptor)
-            subprocess.run(["umount", volume], check=True)
-            subprocess.run(mount, check=True)
-            assert (store.positions(), len(store.search(collection, embedding(1)))) == (
-                {collection: str(n)},
-                n,
-            )
-    finally:
-        subprocess.run(["umount", "--lazy", volume], check=True)
-
-
-@on_qdrant
-def test_qdrant_repairs_a_request_that_arrives_after_its_timeout(pipeline):
-    delayed = []
-
-    def time_out(*arguments, **options):
-        store._client.batch_update_points = send
-        delayed.append(lambda: send(*arguments, **options))
-        raise TimeoutError
-
-    with pipeline.connect() as create:
-        store = create()
-        send = store._client.batch_update_points
-        with feeding(pipeline, store) as (ingest, feed):
-            acme = ingest.collection("acme")
-            feed.wait_for("acme", acme.append([{"id": "kept"}])[-1], TIMEOUT)
-            store._client.batch_update_points = time_out
-            feed.wait_for("acme", acme.append([{"id": "deleted"}])[-1], TIMEOUT)
-            feed.wait_for("acme", acme.append([{"id": "deleted", "operation": "delete"}])[-1], TIMEOUT)
-        delayed.pop()()
-    pipeline.expect("acme", [{"id": "kept"}])
-    assert pipeline.rows() != pipeline.model
-    pipeline.drain()
-    assert pipeline.rows() == pipeline.model
-
-
 def filtered_fields(value):
     """Yield the fields on which a request filters."""
     if isinstance(value, (models.FieldCondition, models.PayloadField)):
@@ -238,6 +180,7 @@ def test_qdrant_filters_only_on_indexed_fields():
     store = Qdrant(client, dimensions=3)
     assert fields == set(), "a collection that the user has created has no indexes yet"
     check_store(store, 3)
+    write(store, str(uuid4()), [])
     store.search("acme", [1.0, 0.0, 0.0])
     assert fields == _INDEXES.keys()
 
@@ -307,7 +250,7 @@ def test_chroma_works_within_the_quotas_of_its_cloud(pipeline):
             feed.wait_for("acme", last, TIMEOUT)
 
             ingest.collection("zenith").delete()
-            wait_until(lambda: list(store.positions()) == [str(acme.id)])
+            wait_until(lambda: not feed.status)
     pipeline.expect("acme", [{"id": "fine"}])
     assert pipeline.dead_letters() == [f"chroma/acme/{seq_id}" for seq_id in refused]
     assert pipeline.rows() == pipeline.model

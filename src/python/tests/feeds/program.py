@@ -1,6 +1,8 @@
 """Feeds one of the package's stores until it is stopped. ``crashing.py`` runs this, and injects faults into it."""
 
 import argparse
+import json
+import os
 import signal
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -10,9 +12,19 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import stratalog
 
 DIMENSIONS = 384
+
+
+def connect_to_qdrant() -> Any:
+    """Connect to the server at ``TEST_QDRANT``, through gRPC if ``TEST_QDRANT_GRPC_PORT`` is set."""
+    from qdrant_client import QdrantClient
+
+    port = os.environ.get("TEST_QDRANT_GRPC_PORT")
+    options = {"prefer_grpc": True, "grpc_port": int(port)} if port else {}
+    return QdrantClient(os.environ["TEST_QDRANT"], timeout=60, check_compatibility=False, **options)
 
 
 @contextmanager
@@ -35,6 +47,16 @@ def connect(kind: str, location: str) -> Iterator[Callable[..., Any]]:
                 from stratalog.stores.qdrant import Qdrant
 
                 create = partial(Qdrant, stack.enter_context(closing(QdrantClient(path=location))))
+            case "qdrant-server":
+                from stratalog.stores.qdrant import Qdrant
+
+                client = stack.enter_context(closing(connect_to_qdrant()))
+
+                def create(table: str = "items", **options: Any) -> Qdrant:
+                    return Qdrant(client, table=f"{location}-{table}", **options)
+            case "plain":
+                Path(location).mkdir(exist_ok=True)
+                create = partial(WithoutTransactions, Path(location, "store.db"))
             case "lancedb":
                 import lancedb
                 from stratalog.stores.lancedb import LanceDB
@@ -46,6 +68,56 @@ def connect(kind: str, location: str) -> Iterator[Callable[..., Any]]:
 
                 create = partial(Chroma, chromadb.HttpClient(location))
         yield partial(create, dimensions=DIMENSIONS)
+
+
+class WithoutTransactions:
+    """A user's store, each of whose statements takes effect at once. It serves as its own open collection."""
+
+    def __init__(self, path: Path, dimensions: int, collection: str = "") -> None:
+        self.path, self.dimensions, self.collection = path, dimensions, collection
+
+    def execute(self, statement: str, *values: object) -> list[Any]:
+        with closing(sqlite3.connect(self.path, timeout=300, isolation_level=None)) as database:
+            database.execute("pragma synchronous = off")
+            database.execute(
+                "create table if not exists items "
+                "(collection, id, seq_id, embedding, document, uri, metadata, primary key (collection, id))"
+            )
+            database.execute("create table if not exists positions (collection primary key, position)")
+            return database.execute(statement, values).fetchall()
+
+    def check(self, record: stratalog.LogRecord) -> None:
+        pass
+
+    def positions(self) -> dict[str, str]:
+        return dict(self.execute("select * from positions"))
+
+    @contextmanager
+    def open(self, collection: str) -> Iterator["WithoutTransactions"]:
+        yield WithoutTransactions(self.path, self.dimensions, collection)
+
+    def position(self) -> str | None:
+        return self.positions().get(self.collection)
+
+    def read(self, ids: list[str]) -> Iterator[stratalog.Row]:
+        select = "select * from items where collection = ? and id in (select value from json_each(?))"
+        for _, id, seq_id, blob, document, uri, metadata in self.execute(select, self.collection, json.dumps(ids)):
+            yield stratalog.Row(id, seq_id, blob and np.frombuffer(blob, "<f4"), document, uri, json.loads(metadata))
+
+    def write(self, changes: stratalog.Changes, position: str) -> None:
+        for id in changes.deletes:
+            self.execute("delete from items where collection = ? and id = ?", self.collection, id)
+        self.upsert(changes.upserts)
+        self.execute("replace into positions values (?, ?)", self.collection, position)
+
+    def upsert(self, rows: list[stratalog.Row]) -> None:
+        for id, seq_id, vector, document, uri, metadata in rows:
+            values = [id, seq_id, None if vector is None else vector.tobytes(), document, uri, json.dumps(metadata)]
+            self.execute("replace into items values (?, ?, ?, ?, ?, ?, ?)", self.collection, *values)
+
+    def erase(self) -> None:
+        for table in ("items", "positions"):
+            self.execute(f"delete from {table} where collection = ?", self.collection)
 
 
 class SeparatePositions:

@@ -57,8 +57,7 @@ def continue_feed(pipeline: Pipeline, store, dimensions: int) -> None:
             with ingest.feed(store, pipeline.kind) as feed:
                 catch_up(ingest, feed)
                 # No record follows this deletion, so `catch_up` does not wait for it.
-                gone = str(ingest.collection("gone").id)
-                wait_until(lambda gone=gone: gone not in store.positions())
+                wait_until(lambda feed=feed: not feed.status)
                 assert feed.diverged() == []
     assert pipeline.dead_letters() == []
 

@@ -20,7 +20,7 @@ from stratalog.errors import InvalidArgumentError
 from stratalog.stores.sqlite import SQLite
 from stratalog.testing import check_store
 
-from ..conftest import TIMEOUT
+from ..conftest import TIMEOUT, wait_until
 from .pipeline import TENANTS, Pipeline, embedding, random_record
 
 Create = Callable[..., Any]
@@ -113,6 +113,43 @@ class TestEachStore:
                 create(distance="l2")
         assert create(table="items-768", dimensions=768).positions() == {}
         assert len(create().positions()) == 1
+
+    def test_only_a_feed_creates_a_table(self, pipeline: Pipeline, create: Create) -> None:
+        with Ingest.ephemeral() as ingest, ingest.feed(create(), "cursor"):
+            assert create().search("acme", embedding(1)) == []
+        tables = pipeline.tables()
+        with pytest.raises(InvalidArgumentError, match="no feed has used .*itmes"):
+            create(table="itmes").search("acme", embedding(1))
+        assert pipeline.tables() == tables and tables
+
+    def test_second_cursor_is_refused_until_the_first_is_retired(self, create: Create) -> None:
+        with Ingest.ephemeral() as ingest:
+            acme = ingest.collection("acme")
+            with ingest.feed(create(), "first") as feed:
+                with pytest.raises(InvalidArgumentError, match='cursor "first" feeds it'):
+                    ingest.feed(create(), "second")
+                feed.wait_for("acme", acme.append([{"id": "a", "embedding": embedding(1)}])[-1], TIMEOUT)
+            ingest.retire_cursor("first")
+            with ingest.feed(store := create(), "second") as feed:
+                feed.wait_for("acme", acme.append([{"id": "b", "embedding": embedding(2)}])[-1], TIMEOUT)
+        assert [match.id for match in store.search("acme", embedding(1))] == ["a", "b"]
+
+    def test_restore_of_the_log_does_not_revive_a_deleted_tenant(self, create: Create, tmp_path: Path) -> None:
+        store, records = create(), [{"id": "a", "embedding": embedding(1)}]
+        with Ingest.open(tmp_path / "first") as ingest, ingest.feed(store, "cursor") as feed:
+            feed.wait_for("early", ingest.collection("early").append(records)[-1], TIMEOUT)
+            ingest.snapshot(tmp_path / "older")
+            ingest.collection("early").delete()
+            feed.wait_for("late", ingest.collection("late").append(records)[-1], TIMEOUT)
+            wait_until(lambda: not feed.status)
+        with Ingest.open(tmp_path / "older") as ingest, ingest.feed(store, "cursor") as feed:
+            ingest.collection("late").delete()
+            wait_until(lambda: [progress.state for progress in feed.status] == ["diverged"] * 2)
+            with pytest.raises(InvalidArgumentError, match="would cancel a deletion"):
+                feed.keep(feed.diverged())
+            assert feed.rebuild(feed.diverged()) == 1
+            wait_until(lambda: not feed.status)
+        assert store.search("early", embedding(1)) == store.search("late", embedding(1)) == []
 
     def test_model_is_changed_as_the_guide_says(self, pipeline: Pipeline) -> None:
         """The old feed has the producers' vectors, which keep arriving while the new one catches up."""
@@ -214,9 +251,18 @@ def test_sqlite_is_filled_again_after_its_table_is_gone(pipeline: Pipeline, stat
 
 
 def test_sqlite_refuses_a_name_that_differs_only_in_case(tmp_path: Path) -> None:
-    SQLite(tmp_path / "store.db", table="docs", dimensions=2)
+    with Ingest.ephemeral() as ingest:
+        ingest.feed(SQLite(tmp_path / "store.db", table="docs", dimensions=2), "cursor").unsubscribe()
     with pytest.raises(InvalidArgumentError, match="feed a new table"):
         SQLite(tmp_path / "store.db", table="Docs", dimensions=2)
+
+
+def test_search_creates_no_file(tmp_path: Path) -> None:
+    with pytest.raises(InvalidArgumentError, match="no feed has used .*sotre.db"):
+        SQLite(tmp_path / "sotre.db", dimensions=2).search("acme", [1, 0])
+    with pytest.raises(FileNotFoundError):
+        SQLite(tmp_path / "missing/store.db", dimensions=2)
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_sqlite_refuses_a_table_of_the_application(tmp_path: Path) -> None:

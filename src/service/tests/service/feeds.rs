@@ -218,7 +218,7 @@ fn comparison_leaves_the_collections_alone_that_it_has_found_diverged() {
     store.set_hook(
         |_, point, _| if point == Point::Positions { Ok(()) } else { panic!("a collection was opened") },
     );
-    let before = store.back_up();
+    let before = store.collections();
     (0..3).for_each(|_| feed.compare_now().unwrap());
-    assert_eq!((count_diverged(&feed) as u128, store.back_up()), (diverged, before));
+    assert_eq!((count_diverged(&feed) as u128, store.collections()), (diverged, before));
 }

@@ -18,6 +18,8 @@ mod cursors;
 #[cfg(feature = "postgres")]
 mod differential;
 mod encoding;
+mod feed_checker;
+mod feed_processes;
 mod feeds;
 mod fencing;
 mod floods;
@@ -33,6 +35,7 @@ mod log_service;
 mod migrate;
 mod outages;
 mod pacing;
+mod paused;
 mod positions;
 mod proxy;
 mod read_costs;

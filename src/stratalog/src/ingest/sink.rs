@@ -1,6 +1,9 @@
 //! The interface between the subscriptions to every collection and their consumer, which is a callback or a feed.
 
+use std::sync::Arc;
+
 use super::LogRecord;
+use super::subscriptions::Lease;
 use crate::{CollectionKey, ConsumeError, Result, SeqId, StreamId};
 
 /// Receives the records of every collection.
@@ -23,6 +26,9 @@ pub(super) trait Sink: Send + Sync {
     fn doubts(&self, _id: StreamId) -> bool {
         false
     }
+
+    /// Receives the lease of a remote log, before any batch.
+    fn attach_lease(&self, _lease: &Arc<Lease>) {}
 }
 
 impl<F: Fn(&CollectionKey, &[LogRecord]) -> Result<(), ConsumeError> + Send + Sync> Sink for F {

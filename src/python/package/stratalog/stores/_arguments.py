@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from numbers import Integral
 
 import numpy as np
 import numpy.typing as npt
 
 from ..errors import InvalidArgumentError
+
+Vector = npt.NDArray[np.float32]
 
 
 def positive_integer(name: str, value: int) -> int:
@@ -16,17 +19,16 @@ def positive_integer(name: str, value: int) -> int:
     return int(value)
 
 
-def to_vector(embedding: npt.ArrayLike, dimensions: int) -> list[float]:
+def to_vector(embedding: npt.ArrayLike, dimensions: int) -> Vector:
     """Convert an embedding, or raise ``InvalidArgumentError`` if it does not fit the table."""
     vector = np.asarray(embedding, np.float32)
     if vector.shape != (dimensions,):
         raise InvalidArgumentError(
             f"the store needs vectors with {dimensions} dimensions, but got the shape {vector.shape}"
         )
+    if np.vdot(vector, vector) < math.inf:
+        return vector
     if not np.isfinite(vector).all():
         raise InvalidArgumentError("a vector must not contain NaN or infinity")
     # A database that normalizes such a vector would store NaN or zeros.
-    if np.square(vector, dtype=float).sum() > float(np.finfo(np.float32).max):
-        raise InvalidArgumentError("the square of a vector's length must fit in a 32-bit float")
-    values: list[float] = vector.tolist()
-    return values
+    raise InvalidArgumentError("the square of a vector's length must fit in a 32-bit float")

@@ -8,15 +8,14 @@ from __future__ import annotations
 import math
 import os
 import re
-import socket
-import threading
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any, TypeVar
 
 from ..errors import InvalidArgumentError, TimedOutError
 from ._vector_store import needs_extra
+from ._watchdog import Watchdog
 
 with needs_extra("pgvector"):
     import psycopg
@@ -24,8 +23,10 @@ with needs_extra("pgvector"):
     from psycopg.rows import tuple_row
     from psycopg_pool import ConnectionPool
 
+T = TypeVar("T")
+
 _MAX_WRITERS = 4
-"""The number of collections that are written at once. The rest of the pool remains for searches."""
+"""The number of commits at once. The rest of the pool remains for reads and searches."""
 
 _CONNECTION_DEFAULTS = {
     # After a failover, the former primary may come back as a standby.
@@ -40,8 +41,7 @@ _CONNECTION_DEFAULTS = {
 # Behind PgBouncer, a setting must not outlive its transaction. Every value of `synchronous_commit` but `off` is durable.
 _BEGIN = """select set_config('statement_timeout', %(timeout)s, true),
     set_config('idle_in_transaction_session_timeout', %(timeout)s, true),
-    case current_setting('synchronous_commit') when 'off' then set_config('synchronous_commit', 'on', true) end,
-    to_regclass(%(table)s) is not null"""
+    case current_setting('synchronous_commit') when 'off' then set_config('synchronous_commit', 'on', true) end"""
 
 _SPLIT_PASSWORD = re.compile(r"\w+://[^?/@]*[/@][^?]*@")
 """A bare ``@`` or ``/`` in a password moves a part of it into the host or the port, which the driver's errors quote."""
@@ -68,7 +68,9 @@ class Pool:
             raise InvalidArgumentError(
                 f"database: expected a connection string or a ConnectionPool, found {type(database)}"
             )
-        self._writers = threading.Semaphore(max(1, min(_MAX_WRITERS, self._pool.max_size - 1)))
+        self.writers: int = max(1, min(_MAX_WRITERS, self._pool.max_size - 1))
+        """The number of connections that may be used to write."""
+        self._watchdog = Watchdog(timeout)
 
     def close(self) -> None:
         if self._close is not None:
@@ -81,42 +83,42 @@ class Pool:
         _INHERITED.append(self)
         return Pool(self.conninfo, self._timeout)
 
-    @contextmanager
-    def writer(self) -> Iterator[None]:
-        """Wait until a connection may be used to write."""
-        if not self._writers.acquire(timeout=self._timeout):
-            raise TimedOutError(
-                f"other collections have kept the store's connections busy for {self._timeout} s"
-            )
-        try:
-            yield
-        finally:
-            self._writers.release()
-
-    @contextmanager
-    def transaction(self, table: str) -> Iterator[tuple[psycopg.Cursor[Any], bool]]:
-        """Run a durable transaction within the timeout. Yield its cursor, and whether ``table`` exists."""
-        settings = {"table": table, "timeout": f"{math.ceil(self._timeout * 1000)}ms"}
+    def run(self, work: Callable[[psycopg.Cursor[Any]], T], *, writes: bool = False) -> T:
+        """Run ``work`` within the timeout. If it writes, it has a durable transaction. Otherwise it may be run again."""
         # A restart of the server breaks every idle connection, which shows only when that is used.
-        for retries in range(self._pool.max_size, -1, -1):
-            has_begun = False
-            with self._pool.connection() as connection:
+        retries = self._pool.max_size
+        while True:
+            has_written = False
+            with (
+                self._pool.connection() as connection,
+                self._watchdog.watch(connection.fileno()) as has_expired,
+            ):
+                # A read then takes one round trip instead of three.
+                was_autocommit, connection.autocommit = connection.autocommit, True
                 try:
                     with (
-                        _deadline(connection.fileno(), self._timeout),
-                        connection.transaction(),
+                        connection.transaction() if writes else nullcontext(),
                         connection.cursor(binary=True, row_factory=tuple_row) as cursor,
                     ):
-                        [(*_, has_table)] = cursor.execute(_BEGIN, settings)
-                        has_begun = True
-                        yield cursor, has_table
-                    return
+                        if writes:
+                            cursor.execute(_BEGIN, {"timeout": f"{math.ceil(self._timeout * 1000)}ms"})
+                            has_written = True
+                        return work(cursor)
                 except psycopg.errors.ReadOnlySqlTransaction:
                     connection.close()  # The pool then connects again, and may find the new primary.
                     raise
-                except psycopg.OperationalError:
-                    if has_begun or not connection.broken or not retries:
+                except psycopg.Error as error:
+                    if has_expired():
+                        raise TimedOutError(
+                            f"a transaction has taken more than {self._timeout} s; if the server is healthy, raise the "
+                            "store's timeout"
+                        ) from error
+                    if has_written or not connection.broken or not retries:
                         raise
+                    retries -= 1
+                finally:
+                    if connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE:
+                        connection.autocommit = was_autocommit
 
 
 def _open_pool(database: str) -> ConnectionPool[Any]:
@@ -158,30 +160,3 @@ def _close_pool(pool: ConnectionPool[Any], owner: int) -> None:
     # In a child, this would end the parent's sessions.
     if os.getpid() == owner:
         pool.close()
-
-
-@contextmanager
-def _deadline(descriptor: int, seconds: float) -> Iterator[None]:
-    """Cut a connection if the block takes too long. A server that hangs cannot enforce its own timeouts."""
-    has_expired = threading.Event()
-
-    def cut() -> None:
-        has_expired.set()
-        with suppress(OSError):  # The server may have been quicker.
-            link.shutdown(socket.SHUT_RDWR)
-
-    with socket.socket(fileno=socket.dup(descriptor)) as link:
-        timer = threading.Timer(seconds, cut)
-        timer.daemon = True
-        timer.start()
-        try:
-            yield
-        except psycopg.Error as error:
-            if has_expired.is_set():
-                raise TimedOutError(
-                    f"a transaction has taken more than {seconds} s; if the server is healthy and the model is slow, "
-                    "raise the store's timeout, or lower the feed's max_batch_records"
-                ) from error
-            raise
-        finally:
-            timer.cancel()

@@ -22,7 +22,8 @@ class Store(Protocol):
 
     A collection is identified by its ID as a ``str``, which is ``str(ingest.collection(name).id)``. Its *position* is a
     text of at most 62 ASCII characters, which the store must not interpret. Keep it with the rows, so that whatever loses
-    or restores them does the same to it.
+    or restores them does the same to it. A position can have no rows: one marks each deleted collection, and that of a reserved
+    ID labels the store.
 
     For each batch, the feed calls ``check`` with each record, ``read`` with their IDs, ``position``, and then ``write``.
     ``stratalog.testing.check_store`` tests a store against this contract.
@@ -45,10 +46,10 @@ class Store(Protocol):
 
         The feed also opens collections only to read their position, so create nothing for one until it is written.
 
-        If the store has transactions, run the block in one that excludes the other writers of the collection. That rejects
-        the late write of a process that was paused, or of a call that has timed out. Without transactions, such a write must
-        either fail, or move the position back, so that the feed repairs the rows. One way is to send the previous position
-        in the same request as the rows.
+        If the store has transactions, run the block in one that excludes the other writers of the collection, and roll it back
+        after an exception. Otherwise, each write must take effect before it returns, and the feed repairs the late write of a
+        process that was paused. A request that can still arrive after its timeout must move the position back, so send the
+        previous position with the rows.
         """
 
 

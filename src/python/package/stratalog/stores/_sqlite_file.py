@@ -7,6 +7,7 @@ import sqlite3
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
+from pathlib import Path
 
 from ..errors import WrongProcessError
 
@@ -41,7 +42,10 @@ if hasattr(os, "register_at_fork"):
 
 @contextmanager
 def connect(path: str, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
-    """Connect to whichever file is at ``path`` now. Closing the connection rolls back an open transaction."""
+    """Connect to whichever file is at ``path`` now. Closing the connection rolls back an open transaction.
+
+    Only a writer creates the file. For a reader, a missing one is an empty database.
+    """
     process = _process
     if path in process.inherited_paths:
         error = WrongProcessError(
@@ -54,13 +58,28 @@ def connect(path: str, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
     with process.write_locks.setdefault(path, threading.Lock()) if writes else nullcontext():
         process.open_paths.append(path)
         try:
-            _create_private_file(path)
-            with closing(sqlite3.connect(path, timeout=_TIMEOUT_SECONDS, isolation_level=None)) as connection:
-                # By default, the removal of the journal is not synced, so a power cut can undo the last commit.
-                connection.execute("pragma synchronous = extra")
+            if writes:
+                _create_private_file(path)
+            uri = f"{Path(path).as_uri()}?mode=rw" if writes or _exists(path) else ":memory:"
+            with closing(
+                sqlite3.connect(uri, _TIMEOUT_SECONDS, isolation_level=None, uri=True)
+            ) as connection:
+                if writes:
+                    # By default, the removal of the journal is not synced, so a power cut can undo the last commit.
+                    connection.execute("pragma synchronous = extra")
                 yield connection
         finally:
             process.open_paths.remove(path)
+
+
+def _exists(path: str) -> bool:
+    """Return whether the file exists, and raise the error if that is unknown or its directory is missing."""
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        os.stat(os.path.dirname(path))
+        return False
+    return True
 
 
 def _create_private_file(path: str) -> None:

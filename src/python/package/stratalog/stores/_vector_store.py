@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -9,19 +10,22 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NamedTuple, get_args
-from uuid import UUID, uuid5
+from uuid import UUID
 
 import numpy.typing as npt
 
 from .. import _native
 from ..base import StreamName
 from ..errors import InvalidArgumentError, PermanentError, WrongProcessError
-from ._arguments import positive_integer, to_vector
+from ._arguments import Vector, positive_integer, to_vector
 from ._embeddings import Embed, EmbeddingCollection, Model
 from ._protocol import StoredCollection
 
 Distance = Literal["cosine", "l2", "inner_product"]
 """How a search compares vectors: by one minus their cosine, their Euclidean distance, or their negated inner product."""
+
+_ENCODER = json.JSONEncoder(default=vars)
+_STANDARD_ENCODER = json.JSONEncoder(allow_nan=False, default=vars)
 
 
 class Match(NamedTuple):
@@ -39,13 +43,11 @@ class Match(NamedTuple):
 class VectorStore(ABC):
     """The base class of the stores in this package. It implements ``Store``, and adds ``search``.
 
-    Feed each store with a cursor name of its own. Feeds that share a name take turns, so each store would miss records.
-
     Processes that share a connection receive each other's rows. After a ``fork``, a store that has your client or pool
     therefore raises ``WrongProcessError``, and the child must create both anew. One that connects by itself keeps working.
 
     Args:
-        table: The name of the table, which is created if it is missing. Only the feed may write to it.
+        table: The name of the table. The feed creates it, and only the feed may write to it.
         dimensions: The length of each embedding. Without ``embed``, a record with another length is rejected.
         distance: How ``search`` compares vectors.
         embed: A function from a list of texts to their vectors. With it, the store computes each row's embedding from its
@@ -82,7 +84,7 @@ class VectorStore(ABC):
 
         Raises:
             InvalidArgumentError: The query is a text and the store has no ``embed``, or is not a vector of the right length.
-                Or it is zero, and the distance is ``"cosine"``.
+                Or it is zero, and the distance is ``"cosine"``. Or no feed has used the table.
         """
         self._check_process()
         limit = positive_integer("limit", limit)
@@ -93,18 +95,23 @@ class VectorStore(ABC):
                 )
             query = self._model.embed([query])[0]
         vector = to_vector(query, self._dimensions)
-        if self._distance == "cosine" and not any(vector):
+        if self._distance == "cosine" and not vector.any():
             raise InvalidArgumentError("query: a zero vector has no direction, so no row is nearer to it than another")
-        return self._search(str(_native.Log.stream_id(collection)), vector, limit)
+        matches = self._search(str(_native.Log.stream_id(collection)), vector, limit)
+        if not matches and not self._has_any_position():
+            raise InvalidArgumentError(
+                f"no feed has used {self!r}; check the names of the database and the table, or start its feed first"
+            )
+        return matches
 
     def check(self, record: _native.LogRecord, /) -> None:
         """See ``Store.check``."""
         self._check_id(record.id)
         if record.operation == "delete":
             return
-        if self._model is None and record.embedding is not None:
+        if self._model is None and (embedding := record.embedding) is not None:
             try:
-                to_vector(record.embedding, self._dimensions)
+                to_vector(embedding, self._dimensions)
             except InvalidArgumentError as error:
                 raise PermanentError(str(error)) from None
         self._check_fields(record)
@@ -141,7 +148,12 @@ class VectorStore(ABC):
     def _open(self, collection: str) -> AbstractContextManager[StoredCollection]: ...
 
     @abstractmethod
-    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]: ...
+    def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
+        """Return the nearest rows. The table may be missing."""
+
+    @abstractmethod
+    def _has_any_position(self) -> bool:
+        """Return whether a feed has used the table, which it labels with a position when it starts."""
 
     def _check_id(self, id: str) -> None:
         """Raise ``PermanentError`` if the database cannot keep this ID."""
@@ -158,25 +170,23 @@ class VectorStore(ABC):
 
 def to_json(value: object) -> str:
     """Encode a value that may contain a ``SparseVector``."""
-    return json.dumps(value, default=vars)
+    return _ENCODER.encode(value)
 
 
 def check_standard_json(metadata: object) -> None:
     """Raise ``PermanentError`` for the values that Python's JSON has and the standard lacks."""
     try:
-        json.dumps(metadata, allow_nan=False, default=vars)
+        _STANDARD_ENCODER.encode(metadata)
     except ValueError:
         raise PermanentError("the metadata must not contain NaN or infinity") from None
 
 
 def row_key(collection: str, id: str) -> str:
     """Return a UUID for a row, which any database accepts as a key, and which needs no escaping in a filter."""
-    return str(uuid5(UUID(collection), id))
-
-
-def create_private_directory(path: str) -> None:
-    """Create the directory of a local table before its database does, which would let every user read it."""
-    os.makedirs(path, 0o700, exist_ok=True)
+    # This is `uuid5`, without the objects that take most of its time.
+    digits = hashlib.sha1(bytes.fromhex(collection.replace("-", "")) + id.encode(), usedforsecurity=False).hexdigest()
+    variant = "89ab"[int(digits[16], 16) % 4]
+    return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
 
 @contextmanager

@@ -14,13 +14,14 @@ import re
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..errors import InvalidArgumentError, PermanentError
+from ..errors import InvalidArgumentError, PermanentError, RepairError
 from ..rows import Changes, Row
-from ._arguments import to_vector
+from ._arguments import Vector, to_vector
 from ._embeddings import Embed
 from ._vector_store import Distance, Match, VectorStore, needs_extra, to_json
 
@@ -37,6 +38,13 @@ _ROW_QUOTA = re.compile(r"'((Document|URI|ID) size|(Size|Number) of metadata dic
 _MAX_VALUES = 5000
 """Chroma 1.5.9 accepts a row with over 5,461 metadata values or list items, and can then never use its collection again."""
 _SPACES = {"cosine": "cosine", "l2": "l2", "inner_product": "ip"}
+_LOST_INDEX = (
+    "Chroma cannot read the collection's vector index, which it does not protect from a power cut. Restore its directory from a "
+    "backup, or start it with an empty one, and the feed delivers what it lacks. Do not delete only this collection, whose "
+    "lists Chroma would then give to other rows"
+)
+_LABEL = "a11c011e-c710-4a11-8a11-5f3b9d27e640"
+"""The reserved ID under which a feed labels its store. Finding it is faster than listing the collections."""
 
 # The keys in a collection's metadata.
 _POSITION = "stratalog:position"
@@ -61,9 +69,8 @@ class Chroma(VectorStore):
     represent, such as an empty list, a sparse vector or a key that starts with ``#``. That is kept as JSON under the key
     ``stratalog:details``. Chroma can change the last digit of a float. The position is in the collection's metadata.
 
-    Chroma has no transactions or conditional writes, so this store cannot reject a late write, or notice a restore during a
-    write. Run only one process that feeds it, and stop that for a restore. Chroma's client has no timeout, so a server that
-    hangs holds up the feed, which shows as lag.
+    Chroma has no transactions, so stop the feed before you restore it. Its client has no timeout, so a server that hangs holds
+    up the feed, which shows as lag.
 
     A record is rejected if its ID is empty, if its row would have over 5,000 metadata values and list items, or if the row
     exceeds a quota of Chroma Cloud.
@@ -71,6 +78,9 @@ class Chroma(VectorStore):
     Args:
         client: Your client, such as ``chromadb.HttpClient(host, port)``.
         table: The start of the collections' names.
+
+    Raises:
+        RepairError: In any method, if a power cut has destroyed an index. Only a backup or unpurged records can replace it.
 
     ``VectorStore`` describes the other arguments.
     """
@@ -106,16 +116,24 @@ class Chroma(VectorStore):
                         positions[name[1]] = found.metadata[_POSITION]
         return positions
 
+    def _has_any_position(self) -> bool:
+        return self._find(_LABEL) is not None or bool(self._positions())
+
     @contextmanager
     def _open(self, collection: str) -> Iterator[_Collection]:
         yield _Collection(self._client, f"{self._table}-{collection}", self._shape, self._find(collection))
 
-    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
+    def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
         found = self._find(collection)
         if found is None:
             return []
         fields = ["distances", "documents", "uris", "metadatas"]
-        result = found.query(query_embeddings=[vector], where={_HAS_EMBEDDING: True}, n_results=limit, include=fields)
+        query = partial(found.query, query_embeddings=[vector], n_results=limit, include=fields)
+        with _explaining_errors():
+            result = query()
+        # A filter costs time for every row that it matches, and a placeholder is rarely near.
+        if not all(metadata and metadata[_HAS_EMBEDDING] for metadata in result["metadatas"][0]):
+            result = query(where={_HAS_EMBEDDING: True})
         matches = []
         for id, distance, document, uri, metadata in zip(*(result[field][0] for field in ["ids", *fields])):
             if self._distance == "l2":  # Chroma returns the square.
@@ -155,11 +173,13 @@ class _Shape(NamedTuple):
 
 
 @contextmanager
-def _blaming_records() -> Iterator[None]:
-    """Raise ``PermanentError`` if Chroma refuses a request because of what it contains."""
+def _explaining_errors() -> Iterator[None]:
+    """Raise ``PermanentError`` if Chroma refuses a request because of what it contains, and name the remedy for a lost index."""
     try:
         yield
     except Exception as error:
+        if "hnsw segment reader" in str(error):
+            raise RepairError(_LOST_INDEX) from error
         # The client has no class for these errors, but raises them while it handles that of its HTTP library.
         response = getattr(error.__context__, "response", None)
         if getattr(response, "status_code", None) == 413 or _ROW_QUOTA.search(str(error)):
@@ -174,39 +194,54 @@ class _Collection:
         self._shape = shape
         self._chroma = found
         """The collection in Chroma, or ``None`` until the first write."""
+        self._is_fresh = True
+        """Whether this has made no request since it found the collection."""
+        self._keys: dict[str, list[str]] = {}
+        """The keys of each row's metadata, as read since the last write."""
 
     def position(self) -> str | None:
         if self._chroma is None:
             return None
-        position: str | None = self._client.get_collection(self._name, embedding_function=None).metadata.get(_POSITION)
+        found = self._chroma if self._is_fresh else self._client.get_collection(self._name, embedding_function=None)
+        self._is_fresh = False
+        position: str | None = found.metadata.get(_POSITION)
         return position
 
-    @_blaming_records()
+    @_explaining_errors()
     def read(self, ids: list[str], /) -> list[Row]:
+        self._is_fresh = False
+        self._keys |= {id: [] for id in ids}
         rows: list[Row] = []
         fields = ["embeddings", "documents", "uris", "metadatas"]
         for page in _pages([] if self._chroma is None else ids):
             # If a collection's first upsert was cut short, Chroma 1.5.9 fails each request for embeddings until the next write.
             if found := self._chroma.get(page, include=[])["ids"]:
                 result = self._chroma.get(found, include=fields)
+                self._keys.update(zip(result["ids"], map(list, result["metadatas"]), strict=True))
                 rows += (_to_row(*values) for values in zip(*(result[field] for field in ["ids", *fields]), strict=True))
         return rows
 
-    @_blaming_records()
+    @_explaining_errors()
     def write(self, changes: Changes, position: str, /) -> None:
+        self._is_fresh = False
+        metadata = {_SHAPE: str(self._shape), _POSITION: position}
         if self._chroma is None:
+            has_rows = bool(changes.upserts)
             self._chroma = self._client.create_collection(
                 self._name,
                 configuration={"hnsw": {"space": _SPACES[self._shape.distance]}},
-                metadata={_SHAPE: str(self._shape)},
+                metadata={_SHAPE: str(self._shape)} if has_rows else metadata,
                 embedding_function=None,
             )
+            if not has_rows:
+                return
         for ids in _pages(changes.deletes):
             self._chroma.delete(ids)
         for rows in _pages(changes.upserts):
             self._replace(rows)
-        self._chroma.modify(metadata={_SHAPE: str(self._shape), _POSITION: position})
+        self._chroma.modify(metadata=metadata)
 
+    @_explaining_errors()
     def erase(self) -> None:
         if self._chroma is None:
             return
@@ -218,17 +253,18 @@ class _Collection:
     def _replace(self, rows: list[Row]) -> None:
         """Upsert rows, and overwrite whatever Chroma would keep of the old ones. A deletion first would not be atomic."""
         ids = [row.id for row in rows]
-        old = self._chroma.get(ids, include=["metadatas"])
-        removals = {id: dict.fromkeys(metadata) for id, metadata in zip(old["ids"], old["metadatas"], strict=True)}
+        if unknown := [id for id in ids if id not in self._keys]:
+            old = self._chroma.get(unknown, include=["metadatas"])
+            self._keys.update(zip(old["ids"], map(list, old["metadatas"]), strict=True))
         self._chroma.upsert(
             ids,
             embeddings=[self._to_vector(row) for row in rows],
-            metadatas=[removals.get(row.id, {}) | _to_metadata(row) for row in rows],
+            metadatas=[dict.fromkeys(self._keys.pop(row.id, [])) | _to_metadata(row) for row in rows],
             documents=[row.document or "" for row in rows],
             uris=[row.uri or "" for row in rows],
         )
 
-    def _to_vector(self, row: Row) -> list[float]:
+    def _to_vector(self, row: Row) -> Vector:
         if row.embedding is not None:
             return to_vector(row.embedding, self._shape.dimensions)
         # Many equal vectors would cut off parts of the HNSW graph, so each placeholder is another one.

@@ -8,27 +8,22 @@ from __future__ import annotations
 import json
 import math
 import os
-import subprocess
-import sys
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+import secrets
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
-from ..errors import InvalidArgumentError
-from ..rows import Changes, Row
-from ._arguments import to_vector
+import numpy as np
+
+from ..errors import InvalidArgumentError, RepairError
+from ..rows import Row
+from ._arguments import Vector
 from ._embeddings import Embed
-from ._vector_store import (
-    Distance,
-    Match,
-    VectorStore,
-    create_private_directory,
-    needs_extra,
-    row_key,
-    to_json,
-)
+from ._grouped import Block, GroupedStore, still_valid
+from ._local_files import create_private_directory, sync_file_system
+from ._vector_store import Distance, Match, needs_extra, row_key, to_json
 
 with needs_extra("lancedb"):
     import lancedb
@@ -41,12 +36,17 @@ _TIMEOUT = timedelta(seconds=30)
 _WRITES_PER_OPTIMIZE = 32
 _COMPACTION = {"target_rows_per_fragment": 10_000}  # By default, each run rewrites up to a million rows.
 _DISTANCES = {"cosine": "cosine", "l2": "l2", "inner_product": "dot"}
+_GUARD = "version"
+"""The key of the row that every commit changes, and whose ``seq_id`` names the last one."""
+_BLANK = f"collection is null and position is null and key != '{_GUARD}'"
+"""The rows that a commit has deleted. It only empties them, because a deletion of its own would not be atomic with the rest."""
+_MAX_COMMIT_ATTEMPTS = 5
 
 
-class LanceDB(VectorStore):
-    """Keeps all collections in one table of LanceDB. It does not reject late writes, so run only one process that feeds it.
+class LanceDB(GroupedStore):
+    """Keeps all collections in one table of LanceDB.
 
-    The store creates no vector index, so ``search`` is exact. The metadata is JSON, and a position is a row with neither a
+    The store creates no vector index, so ``search`` is exact. The metadata is JSON, and the store's own rows have neither a
     ``collection`` nor an embedding. The same search as ``search`` is::
 
         tenant = f"collection = '{collection}' and embedding is not null"
@@ -54,12 +54,13 @@ class LanceDB(VectorStore):
 
     Here ``collection`` is ``ingest.collection(name).id``.
 
-    Each write adds files, so give the feed larger batches, as with ``linger=0.2`` and ``max_batch_records=1024``. The store
-    merges the files regularly, and then removes the table's versions that are more than a minute old.
+    The store merges the table's files regularly, and then removes the versions that are more than a minute old.
 
     Args:
-        database: The result of ``lancedb.connect``. Leave its ``read_consistency_interval`` unset. An open table then stays
-            at its version, so that a write fails if another version is restored meanwhile.
+        database: The result of ``lancedb.connect``.
+
+    Raises:
+        RepairError: Here or in any method, if a power cut has interrupted a commit. The message says which file to remove.
 
     ``VectorStore`` describes the other arguments.
     """
@@ -83,35 +84,106 @@ class LanceDB(VectorStore):
         self._schema = pa.schema(
             text_columns | {"seq_id": pa.int64(), "embedding": pa.list_(pa.float32(), self._dimensions)}
         )
-        self._write_lock = threading.Lock()  # Concurrent writes to a table conflict with each other.
-        self._prepare()
+        self._open_table()
 
     def _positions(self) -> dict[str, str]:
-        with self._write_lock:
-            query = self._prepare().search().where("position is not null").select(["key", "position"]).limit(None)
-            return {item["key"]: item["position"] for item in query.to_list(timeout=_TIMEOUT)}
+        items = _select(self._open_table(), "position is not null", ["key", "position"])
+        return {item["key"]: item["position"] for item in items}
 
-    @contextmanager
-    def _open(self, collection: str) -> Iterator[_Collection]:
-        with self._write_lock:
-            table = self._prepare()
+    def _has_any_position(self) -> bool:
+        return bool(_select(self._open_table(), "position is not null", ["key"], 1))
+
+    def _read_positions(self, collections: list[str]) -> dict[str, str]:
+        items = _select(self._open_table(), _among("key", collections), ["key", "position"])
+        return {item["key"]: item["position"] for item in items}
+
+    def _read_rows(self, keys: list[tuple[str, str]]) -> dict[tuple[str, str], Row]:
+        condition = _among("key", (row_key(*key) for key in keys))
+        items = _select(self._open_table(), condition, ["collection", *Row._fields])
+        return {
+            (collection, item["id"]): Row(**item | {"metadata": json.loads(item["metadata"])})
+            for item in items
+            if (collection := item.pop("collection")) is not None
+        }
+
+    def _commit(self, blocks: list[Block]) -> list[Block]:
+        for attempts_left in range(_MAX_COMMIT_ATTEMPTS - 1, -1, -1):
+            table = self._open_table()
+            table = self._create_table() if table is None else table
+            keys = [_GUARD, *(block.collection for block in blocks)]
+            items = {item["key"]: item for item in _select(table, _among("key", keys), ["key", "position", "seq_id"])}
+            valid = still_valid(blocks, {key: item["position"] for key, item in items.items()})
             version = table.version
-            yield _Collection(table, self._dimensions, collection)
-            # Each write adds files, which slow down reads until they are merged and indexed.
-            if table.version // _WRITES_PER_OPTIMIZE > version // _WRITES_PER_OPTIMIZE:
-                table.optimize(cleanup_older_than=timedelta(minutes=1), compaction_options=_COMPACTION)
+            try:
+                self._merge(table, valid, items[_GUARD]["seq_id"] if _GUARD in items else self._add_guard(table))
+                break
+            except RuntimeError as error:
+                if "Divide by zero" not in str(error) or not attempts_left:
+                    raise
+        # Each commit adds files, which slow down reads until they are merged and indexed.
+        if table.version // _WRITES_PER_OPTIMIZE > version // _WRITES_PER_OPTIMIZE:
             self._sync()
+            table.delete(_BLANK)
+            _create_index(table)
+            table.optimize(cleanup_older_than=timedelta(minutes=1), compaction_options=_COMPACTION)
+        self._sync()
+        return valid
 
-    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
-        def nearest(vector: list[float], distance: str) -> Any:
+    def _merge(self, table: Any, blocks: list[Block], guard: int) -> None:
+        """Apply blocks in one commit, which fails if there has been another since ``guard`` was read."""
+        # LanceDB runs a merge again on top of any commit that conflicts with it. A condition can only skip a row, or fail.
+        is_next = f"1 / cast(target.key != '{_GUARD}' or target.seq_id = {guard} as int) = 1"
+        merge = table.merge_insert("key").when_matched_update_all(where=is_next).when_not_matched_insert_all()
+        if erased := [block.collection for block in blocks if block.is_erased]:
+            merge = merge.when_not_matched_by_source_delete(_among("collection", erased))
+        # A missing embedding counts as a bad vector.
+        merge.execute(self._to_arrow(blocks), on_bad_vectors="null", timeout=_TIMEOUT)
+
+    def _add_guard(self, table: Any) -> int:
+        """Give the table its guard, unless another process has just done so. Return its value in the first case."""
+        guard = pa.Table.from_pylist([{"key": _GUARD, "seq_id": 0}], self._schema)
+        table.merge_insert("key").when_not_matched_insert_all().execute(guard, on_bad_vectors="null", timeout=_TIMEOUT)
+        return 0
+
+    def _to_arrow(self, blocks: list[Block]) -> Any:
+        """Return the rows of the blocks, their deletions, the guard, and their positions, whose keys are the collections."""
+        collections = [block.collection for block in blocks for _ in block.upserts]
+        rows = [row for block in blocks for row in block.upserts.values()]
+        deleted = [row_key(block.collection, id) for block in blocks for id in block.deletes]
+        others = [_GUARD, *deleted, *(block.collection for block in blocks)]
+        blanks = [None] * len(others)
+        vectors = [row.embedding for row in rows] + blanks
+        zeros = np.zeros(self._dimensions, np.float32)
+        values = pa.array(np.concatenate([zeros if vector is None else vector for vector in vectors]))
+        is_missing = pa.array([vector is None for vector in vectors])
+        columns = {
+            "key": [*map(row_key, collections, (row.id for row in rows)), *others],
+            "collection": collections + blanks,
+            "id": [row.id for row in rows] + blanks,
+            "document": [row.document for row in rows] + blanks,
+            "uri": [row.uri for row in rows] + blanks,
+            "metadata": [to_json(row.metadata) for row in rows] + blanks,
+            "position": [None] * (len(vectors) - len(blocks)) + [block.new_position for block in blocks],
+            "seq_id": [*(row.seq_id for row in rows), secrets.randbits(63), *blanks[1:]],
+            "embedding": pa.FixedSizeListArray.from_arrays(values, self._dimensions, mask=is_missing),
+        }
+        return pa.table(columns, schema=self._schema)
+
+    def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
+        def nearest(vector: Vector, distance: str, *columns: str) -> list[dict[str, Any]]:
             query = table.search(vector, vector_column_name="embedding").distance_type(distance)
-            return query.where(f"collection = '{collection}' and embedding is not null").limit(limit)
+            query = query.select(["id", "document", "uri", "metadata", "_distance", *columns])
+            # A row without an embedding has no distance. A filter for those would read every embedding twice.
+            items = query.where(f"collection = '{collection}'").limit(limit).to_list(timeout=_TIMEOUT)
+            return [item for item in items if item["_distance"] is not None]
 
-        table: Any = self._database.open_table(self._table)
-        items = nearest(vector, _DISTANCES[self._distance]).to_list(timeout=_TIMEOUT)
+        table = self._open_table()
+        if table is None:
+            return []
+        items = nearest(vector, _DISTANCES[self._distance])
         if self._distance == "cosine" and (len(items) < limit or items[-1]["_distance"] > 1):
             # LanceDB omits zero vectors, whose cosine is NaN.
-            shortest = nearest([0.0] * self._dimensions, "l2").to_list(timeout=_TIMEOUT)
+            shortest = nearest(np.zeros_like(vector), "l2", "embedding")
             items += [item | {"_distance": 1.0} for item in shortest if not any(item["embedding"])]
             items.sort(key=lambda item: item["_distance"])
         return [self._to_match(item) for item in items[:limit]]
@@ -124,19 +196,41 @@ class LanceDB(VectorStore):
             distance -= 1
         return Match(item["id"], distance, item["document"], item["uri"], json.loads(item["metadata"]))
 
-    def _prepare(self) -> Any:
-        """Open the table's newest version, and check its shape. Create the table if it is missing, as after a loss."""
+    def _open_table(self) -> Any:
+        """Open the table's newest version, and check its shape. Return ``None`` if it is missing."""
         try:
-            table = self._database.open_table(self._table)
+            with self._explaining_power_cuts():
+                table = self._database.open_table(self._table)
         except ValueError:
-            if directory := self._directory():
-                create_private_directory(os.path.join(directory, f"{self._table}.lance"))
-            table = self._database.create_table(self._table, schema=self._schema, exist_ok=True)
-        if table.schema != self._schema:
-            raise self._other_shape("the columns " + ", ".join(f"{field.name} {field.type}" for field in table.schema))
-        if not any(index.columns == ["key"] for index in table.list_indices()):
-            table.create_index("key", config=BTree())
+            return None
+        if (schema := table.schema) != self._schema:
+            raise self._other_shape("the columns " + ", ".join(f"{field.name} {field.type}" for field in schema))
         return table
+
+    def _create_table(self) -> Any:
+        if directory := self._directory():
+            create_private_directory(os.path.join(directory, f"{self._table}.lance"))
+        table = self._database.create_table(self._table, schema=self._schema, exist_ok=True)
+        _create_index(table)
+        return table
+
+    @contextmanager
+    def _explaining_power_cuts(self) -> Iterator[None]:
+        """Name the remedy if the table cannot be opened because LanceDB has published a version before it was on the disk."""
+        try:
+            yield
+        except Exception as error:
+            empty = []
+            if directory := self._directory():
+                with suppress(OSError):
+                    manifests = Path(directory, f"{self._table}.lance", "_versions").glob("*.manifest")
+                    empty = sorted(str(path) for path in manifests if not path.stat().st_size)
+            if not empty:
+                raise
+            raise RepairError(
+                f"a power cut has interrupted a commit to {self!r}; remove the empty files {empty}, and the feed then "
+                "repeats that commit"
+            ) from error
 
     def _directory(self) -> str | None:
         """Return the database's directory, if it is local."""
@@ -144,50 +238,23 @@ class LanceDB(VectorStore):
         return None if "://" in directory else directory
 
     def _sync(self) -> None:
-        """LanceDB does not sync its local files, so a power cut could otherwise lose rows whose records are purged."""
-        if (directory := self._directory()) is None:
-            return
-        if sys.platform == "linux":
-            subprocess.run(["sync", "-f", os.path.abspath(directory)], check=True, timeout=_TIMEOUT.total_seconds())
-        else:
-            os.sync()
+        if directory := self._directory():
+            sync_file_system(directory)
 
 
-class _Collection:
-    """The position is in the row whose key is the ID of the collection."""
+def _create_index(table: Any) -> None:
+    if not any(index.columns == ["key"] for index in table.list_indices()):
+        table.create_index("key", config=BTree())
 
-    def __init__(self, table: Any, dimensions: int, collection: str) -> None:
-        self._table = table
-        self._dimensions = dimensions
-        self._collection = collection
 
-    def position(self) -> str | None:
-        query = self._table.search().where(f"key = '{self._collection}'").select(["position"])
-        return next((item["position"] for item in query.to_list(timeout=_TIMEOUT)), None)
+def _select(table: Any, condition: str, columns: list[str], limit: int | None = None) -> list[dict[str, Any]]:
+    """Return the rows of a table, which may be missing."""
+    if table is None:
+        return []
+    items: list[dict[str, Any]] = table.search().where(condition).select(columns).limit(limit).to_list(timeout=_TIMEOUT)
+    return items
 
-    def read(self, ids: list[str], /) -> list[Row]:
-        query = self._table.search().where(self._having(ids)).select(list(Row._fields)).limit(None)
-        return [Row(**item | {"metadata": json.loads(item["metadata"])}) for item in query.to_list(timeout=_TIMEOUT)]
 
-    def write(self, changes: Changes, position: str, /) -> None:
-        items = [*map(self._to_item, changes.upserts), {"key": self._collection, "position": position}]
-        if changes.deletes:  # This takes no timeout. If we abandoned the call, it could take effect after its retry.
-            self._table.delete(self._having(changes.deletes))
-        merge = self._table.merge_insert("key").when_matched_update_all().when_not_matched_insert_all()
-        # This is atomic. A missing embedding counts as a bad vector.
-        merge.execute(pa.Table.from_pylist(items, self._table.schema), on_bad_vectors="null", timeout=_TIMEOUT)
-
-    def erase(self) -> None:
-        self._table.delete(f"collection = '{self._collection}' or key = '{self._collection}'")
-
-    def _having(self, ids: list[str]) -> str:
-        keys = ", ".join(f"'{row_key(self._collection, id)}'" for id in ids)
-        return f"key in ({keys})"
-
-    def _to_item(self, row: Row) -> dict[str, Any]:
-        return row._asdict() | {
-            "key": row_key(self._collection, row.id),
-            "collection": self._collection,
-            "embedding": None if row.embedding is None else to_vector(row.embedding, self._dimensions),
-            "metadata": to_json(row.metadata),
-        }
+def _among(column: str, keys: Iterable[str]) -> str:
+    """Return a condition. The keys are UUIDs, which need no escaping."""
+    return f"""{column} in ('{"', '".join(keys)}')"""

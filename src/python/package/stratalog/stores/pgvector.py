@@ -8,24 +8,30 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Self
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any, Self, TypeVar
+
+import numpy as np
 
 from .._native import LogRecord
 from ..errors import InvalidArgumentError, PermanentError
-from ..rows import Changes, Row
-from ._arguments import to_vector
+from ..rows import Row
+from ._arguments import Vector
 from ._embeddings import Embed
+from ._grouped import Block, GroupedStore, still_valid
 from ._postgres_pool import Pool
-from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, to_json
+from ._vector_store import Distance, Match, check_standard_json, needs_extra, to_json
 
 with needs_extra("pgvector"):
     import psycopg
+    from psycopg.adapt import Dumper
     from psycopg.types.json import set_json_loads
     from psycopg_pool import ConnectionPool
 
 __all__ = ["PgVector"]
+
+T = TypeVar("T")
 
 _MAX_EXACT_ROWS = 20_000
 """The size up to which a collection is searched exactly. The shared index misses many rows of a small one."""
@@ -48,8 +54,8 @@ _INDEXED_DISTANCES = """select opcname::text from pg_index join pg_opclass on pg
     where indrelid = to_regclass(%s) and opcname = any(%s)"""
 
 
-class PgVector(VectorStore):
-    """Keeps all collections in one table of PostgreSQL, with pgvector 0.8 or newer. Its transactions reject late writes.
+class PgVector(GroupedStore):
+    """Keeps all collections in one table of PostgreSQL, with pgvector 0.8 or newer.
 
     The table has an HNSW index, unless it has more than the 2,000 dimensions that pgvector can index. A collection's
     position is in its row without an ``id``. The same search as ``search`` is::
@@ -64,8 +70,9 @@ class PgVector(VectorStore):
     of the others are nearer. ``search`` therefore widens it with ``hnsw.ef_search = 200``. If the collection has at most
     20,000 rows, or the scan finds too few, it searches exactly, as with ``order by (embedding <=> %(vector)s::vector) + 0``.
 
-    Up to four collections are written at once. Opening the log with ``max_callback_threads=4`` can raise the rate, because
-    the other collections' batches then keep growing while they wait.
+    A large first load is about three times as fast if the index is built afterwards. Start the feed, which creates the table, and
+    run ``drop index items_embedding_idx``. Once the feed has caught up, run ``create index concurrently on items using hnsw
+    (embedding vector_cosine_ops)``, with a ``maintenance_work_mem`` that holds the embeddings. Searches are exact meanwhile.
 
     A record is rejected if it has a NUL character, an ID of over 2,000 bytes, or NaN or infinity in its metadata.
 
@@ -73,7 +80,7 @@ class PgVector(VectorStore):
         database: A connection string, or your own ``psycopg_pool.ConnectionPool``. Behind PgBouncer, create your pool with
             ``kwargs={"prepare_threshold": None}``. A string with a single host may name a standby, for searches.
         table: The table's name, which is case-sensitive, and may start with a schema and a dot.
-        timeout: The number of seconds that one transaction may take. That includes the call of ``embed`` for its batch.
+        timeout: The number of seconds that one transaction may take.
 
     ``VectorStore`` describes the other arguments.
     """
@@ -93,8 +100,9 @@ class PgVector(VectorStore):
             raise InvalidArgumentError(f"timeout: expected a positive number of seconds, found {timeout!r}")
         self._name = ".".join(f'"{part}"' for part in table.split("."))
         self._pool = Pool(database, timeout)
+        self._create_queues(self._pool.writers)
         try:
-            self._check_shape()
+            self._pool.run(self._check_shape)
         except BaseException:
             self.close()
             raise
@@ -113,12 +121,9 @@ class PgVector(VectorStore):
         # If two threads of a child get here, one of the new pools is collected.
         if os.getpid() != self._process and (pool := self._pool.for_child()):
             self._pool = pool
+            self._create_queues(pool.writers)
             self._process = os.getpid()
         super()._check_process()
-
-    def _positions(self) -> dict[str, str]:
-        with self._transaction() as cursor:
-            return dict(cursor.execute(f"select collection::text, position from {self._name} where id is null"))
 
     def _check_id(self, id: str) -> None:
         if len(id.encode()) > _MAX_ID_BYTES or "\0" in id:
@@ -130,37 +135,106 @@ class PgVector(VectorStore):
         if r"\u0000" in without_backslashes:
             raise PermanentError("a text must not contain NUL")
 
-    @contextmanager
-    def _open(self, collection: str) -> Iterator[_Collection]:
-        with self._pool.writer(), self._transaction() as cursor:
-            cursor.execute("select pg_advisory_xact_lock(hashtext(%s), hashtext(%s))", [self._name, collection])
-            yield _Collection(cursor, self._name, self._dimensions, collection)
+    def _positions(self) -> dict[str, str]:
+        select = f"select collection::text, position from {self._name} where id is null"
+        return dict(self._read(lambda cursor: cursor.execute(select).fetchall()))
 
-    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
-        def select(distance: str) -> list[Match]:
-            query = f"""select id, {distance} as distance, document, uri, metadata from {self._name}
-                where collection = %s and embedding is not null order by distance limit %s"""
-            return [Match(*values) for values in cursor.execute(query, [vector, collection, limit])]
+    def _has_any_position(self) -> bool:
+        select = f"select 1 from {self._name} where id is null order by collection limit 1"
+        return bool(self._read(lambda cursor: cursor.execute(select).fetchall()))
 
-        distance = f"(embedding {_OPERATORS[self._distance]} %s::vector)"
+    def _read_positions(self, collections: list[str]) -> dict[str, str]:
+        return dict(self._read(lambda cursor: self._select_positions(cursor, collections)))
+
+    def _select_positions(self, cursor: psycopg.Cursor[Any], collections: list[str]) -> list[tuple[str, str]]:
+        # The limit makes the server look up each key, even if its statistics are from an empty table.
+        select = f"""select wanted, position from unnest(%b::text[]) wanted,
+            lateral (select position from {self._name} where collection = wanted::uuid and id is null limit 1) found"""
+        return cursor.execute(select, [collections]).fetchall()
+
+    def _read_rows(self, keys: list[tuple[str, str]]) -> dict[tuple[str, str], Row]:
+        select = f"""select wanted.*, found.* from unnest(%b::text[], %b::text[]) wanted (tenant, key),
+            lateral (select seq_id, vector_send(embedding), document, uri, metadata from {self._name}
+                where collection = tenant::uuid and id = key limit 1) found"""
+        found = self._read(lambda cursor: cursor.execute(select, _to_columns(keys, 2)).fetchall())
+        return {
+            (collection, id): Row(id, seq_id, blob and np.frombuffer(blob, ">f4", offset=4), *fields)
+            for collection, id, seq_id, blob, *fields in found
+        }
+
+    def _commit(self, blocks: list[Block]) -> list[Block]:
+        return self._pool.run(lambda cursor: self._apply(cursor, blocks), writes=True)
+
+    def _apply(self, cursor: psycopg.Cursor[Any], blocks: list[Block]) -> list[Block]:
+        # Waiting for the lock of a process that is paused would hold up the other collections.
+        lock = """select to_regclass(%(table)s) is not null, to_regtype('vector')::oid, array(
+            select key from unnest(%(keys)b::text[]) key where pg_try_advisory_xact_lock(hashtext(%(table)s), hashtext(key)))"""
+        arguments = {"table": self._name, "keys": [block.collection for block in blocks]}
+        [(has_table, vector_type, locked)] = cursor.execute(lock, arguments)
+        if not has_table:
+            cursor.connection.execute(self._schema(), prepare=False)
+            [(_, vector_type, locked)] = cursor.execute(lock, arguments)
+        blocks = [block for block in blocks if block.collection in locked]
+        blocks = still_valid(blocks, dict(self._select_positions(cursor, locked)))
+
+        if erased := [block.collection for block in blocks if block.is_erased]:
+            cursor.execute(f"delete from {self._name} where collection = any(%b::text[]::uuid[])", [erased])
+        if deletes := [(block.collection, list(block.deletes)) for block in blocks if block.deletes]:
+            cursor.executemany(f"delete from {self._name} where collection = %s and id = any(%s)", deletes)
+        if rows := [(block.collection, row) for block in blocks for row in block.upserts.values()]:
+            self._upsert(cursor, rows, vector_type)
+        if positions := [(block.collection, block.new_position) for block in blocks if not block.is_erased]:
+            save = f"""insert into {self._name} (collection, position) select * from unnest(%b::text[]::uuid[], %b::text[])
+                on conflict (collection) where id is null do update set position = excluded.position"""
+            cursor.execute(save, _to_columns(positions, 2))
+        return blocks
+
+    def _upsert(self, cursor: psycopg.Cursor[Any], rows: list[tuple[str, Row]], vector_type: int) -> None:
+        upsert = f"""insert into {self._name} (embedding, collection, id, seq_id, metadata, document, uri)
+            select * from unnest(%b::vector[], %b::text[]::uuid[], %b::text[], %b::bigint[], %b::text[]::jsonb[],
+                %t::text[], %t::text[])
+            on conflict (collection, id) do update set seq_id = excluded.seq_id, embedding = excluded.embedding,
+                document = excluded.document, uri = excluded.uri, metadata = excluded.metadata"""
+        fields = [(key, row.id, row.seq_id, to_json(row.metadata), row.document, row.uri) for key, row in rows]
+        vectors = _encode_vectors([row.embedding for _, row in rows], vector_type)
+        cursor.adapters.register_dumper(_Encoded, _EncodedDumper)
+        cursor.execute(upsert, [vectors, *_to_columns(fields, 6)])
+
+    def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
+        distance = f"(embedding {_OPERATORS[self._distance]} %b::vector)"
         prepare = f"""select count(*) > {_MAX_EXACT_ROWS}, set_config('hnsw.iterative_scan', 'strict_order', true),
             set_config('hnsw.ef_search', '{_MIN_CANDIDATES}', true)
             from (select from {self._name} where collection = %s and id is not null limit {_MAX_EXACT_ROWS + 1}) first_rows"""
-        with self._transaction() as cursor:
-            [(is_large, *_)] = cursor.execute(prepare, [collection])
-            matches = select(distance) if is_large else []
-            if len(matches) == limit and not math.isnan(matches[-1].distance):
-                return matches
-            # The server cannot use the vector index for this expression. The cosine of a zero vector is NaN.
-            return select(f"coalesce(nullif({distance}, 'NaN'), 1)")
 
-    @contextmanager
-    def _transaction(self) -> Iterator[psycopg.Cursor[Any]]:
-        with self._pool.transaction(self._name) as (cursor, has_table):
+        def search(cursor: psycopg.Cursor[Any]) -> list[Match]:
+            def select(distance: str) -> list[Match]:
+                query = f"""select id, {distance} as distance, document, uri, metadata from {self._name}
+                    where collection = %s and embedding is not null order by distance limit %s"""
+                cursor.execute(query, [_Encoded(_encode_vector(vector)), collection, limit])
+                return [Match(*values) for values in cursor]
+
+            cursor.adapters.register_dumper(_Encoded, _EncodedDumper)
+            with cursor.connection.transaction():
+                [(is_large, *_)] = cursor.execute(prepare, [collection])
+                matches = select(distance) if is_large else []
+                if len(matches) == limit and not math.isnan(matches[-1].distance):
+                    return matches
+                # The server cannot use the vector index for this expression. The cosine of a zero vector is NaN.
+                return select(f"coalesce(nullif({distance}, 'NaN'), 1)")
+
+        return self._read(search)
+
+    def _read(self, read: Callable[[psycopg.Cursor[Any]], list[T]]) -> list[T]:
+        """Return the results of ``read``, or none if the table is missing."""
+
+        def work(cursor: psycopg.Cursor[Any]) -> list[T]:
             set_json_loads(_parse_json, cursor)
-            if not has_table:
-                cursor.connection.execute(self._schema(), prepare=False)
-            yield cursor
+            return read(cursor)
+
+        try:
+            return self._pool.run(work)
+        except psycopg.errors.UndefinedTable:
+            return []
 
     def _columns(self) -> dict[str, str]:
         return {
@@ -190,15 +264,16 @@ class PgVector(VectorStore):
                 {vector_index if self._dimensions <= _MAX_INDEXED_DIMENSIONS else ""}
             exception when duplicate_table then end $$"""
 
-    def _check_shape(self) -> None:
-        with self._transaction() as cursor:
-            columns = dict(cursor.execute(_COLUMNS, [self._name]))
-            cursor.execute(_INDEXED_DISTANCES, [self._name, list(_OPERATOR_CLASSES.values())])
-            indexed = [name for (name,) in cursor]
-            unique_keys = {key for (key,) in cursor.execute(_UNIQUE_KEYS, [self._name])}
-            [(is_utf8,)] = cursor.execute("select getdatabaseencoding() = 'UTF8'")
+    def _check_shape(self, cursor: psycopg.Cursor[Any]) -> None:
+        columns = dict(cursor.execute(_COLUMNS, [self._name]))
+        cursor.execute(_INDEXED_DISTANCES, [self._name, list(_OPERATOR_CLASSES.values())])
+        indexed = [name for (name,) in cursor]
+        unique_keys = {key for (key,) in cursor.execute(_UNIQUE_KEYS, [self._name])}
+        [(is_utf8,)] = cursor.execute("select getdatabaseencoding() = 'UTF8'")
         if not is_utf8:
             raise InvalidArgumentError("database: the encoding must be UTF8, because a document can have any character")
+        if not columns:
+            return
         if not self._columns().items() <= columns.items():
             raise self._other_shape("the columns " + ", ".join(f"{name} {type}" for name, type in columns.items()))
         if not {"collection", "collection,id"} <= unique_keys:
@@ -207,43 +282,32 @@ class PgVector(VectorStore):
             raise self._other_shape(f"an index with {indexed[0]}")
 
 
-class _Collection:
-    def __init__(self, cursor: psycopg.Cursor[Any], table: str, dimensions: int, collection: str) -> None:
-        self._cursor = cursor
-        self._table = table
-        self._dimensions = dimensions
-        self._collection = collection
+class _Encoded(bytes):
+    """A parameter in the server's binary format. The statement gives its type, whose OID differs between databases."""
 
-    def position(self) -> str | None:
-        select = f"select position from {self._table} where collection = %s and id is null"
-        found = self._cursor.execute(select, [self._collection]).fetchone()
-        return None if found is None else str(found[0])
 
-    def read(self, ids: list[str], /) -> list[Row]:
-        select = f"""select id, seq_id, embedding::real[], document, uri, metadata from {self._table}
-            where collection = %s and id = any(%s)"""
-        return [Row(*values) for values in self._cursor.execute(select, [self._collection, ids])]
+class _EncodedDumper(Dumper):
+    format = psycopg.pq.Format.BINARY
 
-    def write(self, changes: Changes, position: str, /) -> None:
-        if changes.deletes:
-            delete = f"delete from {self._table} where collection = %s and id = any(%s)"
-            self._cursor.execute(delete, [self._collection, changes.deletes])
-        if changes.upserts:
-            upsert = f"""insert into {self._table} (collection, id, seq_id, embedding, document, uri, metadata)
-                values (%s, %s, %s, %b::float8[], %s, %s, %s) on conflict (collection, id) do update
-                set seq_id = excluded.seq_id, embedding = excluded.embedding, document = excluded.document,
-                    uri = excluded.uri, metadata = excluded.metadata"""
-            self._cursor.executemany(upsert, [self._to_values(row) for row in changes.upserts])
-        save = f"""insert into {self._table} (collection, position) values (%s, %s)
-            on conflict (collection) where id is null do update set position = excluded.position"""
-        self._cursor.execute(save, [self._collection, position])
+    def dump(self, obj: _Encoded) -> bytes:
+        return obj
 
-    def erase(self) -> None:
-        self._cursor.execute(f"delete from {self._table} where collection = %s", [self._collection])
 
-    def _to_values(self, row: Row) -> tuple[object, ...]:
-        vector = None if row.embedding is None else to_vector(row.embedding, self._dimensions)
-        return self._collection, row.id, row.seq_id, vector, row.document, row.uri, to_json(row.metadata)
+def _encode_vector(vector: Vector) -> bytes:
+    return struct.pack(">hh", len(vector), 0) + vector.astype(">f4").tobytes()
+
+
+def _encode_vectors(vectors: list[Vector | None], vector_type: int) -> _Encoded:
+    """Encode an array with one dimension, which may have nulls and starts at 1. Each element follows its length."""
+    parts = [struct.pack(">iiIii", 1, 1, vector_type, len(vectors), 1)]
+    for vector in vectors:
+        element = b"" if vector is None else _encode_vector(vector)
+        parts += struct.pack(">i", len(element) or -1), element
+    return _Encoded(b"".join(parts))
+
+
+def _to_columns(rows: Sequence[tuple[Any, ...]], count: int) -> list[list[Any]]:
+    return [[row[index] for row in rows] for index in range(count)]
 
 
 def _parse_json(text: str | bytes) -> Any:

@@ -16,18 +16,10 @@ from uuid import uuid4
 from .._native import LogRecord
 from ..errors import ConflictError, InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
-from ._arguments import to_vector
+from ._arguments import Vector, to_vector
 from ._embeddings import Embed
-from ._vector_store import (
-    Distance,
-    Match,
-    VectorStore,
-    check_standard_json,
-    create_private_directory,
-    needs_extra,
-    row_key,
-    to_json,
-)
+from ._local_files import create_private_directory, sync_file_system
+from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, row_key, to_json
 
 with needs_extra("qdrant"):
     from qdrant_client import QdrantClient, models
@@ -40,20 +32,19 @@ _VECTOR = "embedding"
 _LOCAL_MODE_LOCK = threading.RLock()
 """The local mode is not thread-safe, and several stores may share a client."""
 _PAGE_SIZE = 1000
-_MISSING_POINT = "5d0cfa0e-93b1-4c57-a6f2-7be1c04d8e39"
-"""A random ID, which no point has."""
+_LATE = "late-"
+"""The start of the key under which a late request leaves the position on which it was based."""
 _DISTANCES = {"cosine": models.Distance.COSINE, "l2": models.Distance.EUCLID, "inner_product": models.Distance.DOT}
 _INDEXES: dict[str, Any] = {
     "collection": models.KeywordIndexParams(type=models.KeywordIndexType.KEYWORD, is_tenant=True),
     "is_position": models.PayloadSchemaType.BOOL,
-    "position": models.PayloadSchemaType.KEYWORD,
     "token": models.PayloadSchemaType.KEYWORD,
 }
 """The fields that filters use. Strict mode, which Qdrant Cloud turns on, refuses a filter on a field without an index."""
 
 
 class Qdrant(VectorStore):
-    """Keeps all collections in one collection of Qdrant. It has been tested only with the client's local mode.
+    """Keeps all collections in one collection of Qdrant.
 
     Each row is a point, whose payload has its ``collection``, ``id``, ``seq_id``, ``document``, ``uri`` and ``metadata``. A
     position is a point without a vector. The same search as ``search`` is::
@@ -63,8 +54,8 @@ class Qdrant(VectorStore):
 
     Here ``collection`` is ``str(ingest.collection(name).id)``.
 
-    Qdrant has no transactions. A late write is rejected if the position has changed before it starts. If that happens while
-    it runs, its own request removes the position, and the feed delivers the collection again, which needs its unpurged records.
+    Qdrant has no transactions. A request that arrives after newer ones, as after a timeout, records that beside the position,
+    and the feed then delivers its records again.
 
     A record is rejected if it has NaN or infinity in its metadata.
 
@@ -91,35 +82,53 @@ class Qdrant(VectorStore):
         self._client = client
         self._is_local = client.init_options["path"] is not None or client.init_options["location"] == ":memory:"
         self._lock: AbstractContextManager[object] = _LOCAL_MODE_LOCK if self._is_local else nullcontext()
+        path = client.init_options["path"]
+        self._directory: str | None = None if path == ":memory:" else path
+        self._creation_lock = threading.Lock()
+        self._is_prepared = False
         with self._lock:
-            self._check_points()
-            self._prepare()
+            if client.collection_exists(self._table):
+                self._check_points()
+                self._check_shape()
 
     def _positions(self) -> dict[str, str]:
-        positions = {}
-        offset = None
         with self._lock:
-            self._prepare()
-            while True:
-                points, offset = self._client.scroll(self._table, _having(is_position=True), _PAGE_SIZE, offset=offset)
-                for point in points:
-                    if position := _payload(point).get("position"):
-                        positions[str(point.id)] = position
-                if offset is None:
-                    return positions
+            return dict(self._list_positions(_PAGE_SIZE))
+
+    def _has_any_position(self) -> bool:
+        with self._lock:
+            return any(self._list_positions(1))
+
+    def _list_positions(self, page_size: int) -> Iterator[tuple[str, str]]:
+        # Without its indexes, the collection has been created by the user, and has no position yet.
+        if not self._client.collection_exists(self._table) or "is_position" in self._check_shape():
+            return
+        offset = None
+        while True:
+            points, offset = self._client.scroll(self._table, _having(is_position=True), page_size, offset=offset)
+            yield from ((str(point.id), text) for point in points if (text := _to_position(_payload(point))))
+            if offset is None:
+                return
 
     @contextmanager
     def _open(self, collection: str) -> Iterator[_Collection]:
-        with self._lock:
-            self._prepare()
-            # A write that has timed out may still be in the server's queue. This one does nothing, but waits behind it.
-            self._client.delete(self._table, [_MISSING_POINT], wait=True)
-            yield _Collection(self._client, self._table, self._dimensions, collection)
+        stored = _Collection(self, collection)
+        yield stored
+        if stored.has_changes and self._directory is not None:
+            sync_file_system(self._directory)
 
-    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
+    def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
+        tenant = _having(collection=collection)
         with self._lock:
-            tenant = _having(collection=collection)
-            found = self._client.query_points(self._table, vector, using=_VECTOR, query_filter=tenant, limit=limit)
+            try:
+                found = self._client.query_points(
+                    self._table, vector.tolist(), using=_VECTOR, query_filter=tenant, limit=limit
+                )
+            except Exception:
+                # Each transport has another error for a collection or an index that is missing.
+                if self._has_any_position():
+                    raise
+                return []
         return [self._to_match(point.score, _payload(point)) for point in found.points]
 
     def _to_match(self, score: float, payload: dict[str, Any]) -> Match:
@@ -131,50 +140,60 @@ class Qdrant(VectorStore):
 
     def _check_points(self) -> None:
         """Refuse a collection that the application has filled."""
-        if self._client.collection_exists(self._table):
-            # The indexes that a filter would need must not be created in somebody else's collection.
-            points, _ = self._client.scroll(self._table, limit=_PAGE_SIZE, with_payload=["collection", "is_position"])
-            if foreign := next((point for point in points if not point.payload), None):
-                raise self._other_shape(f"the point {foreign.id}, which no feed has written")
+        # The indexes that a filter would need must not be created in somebody else's collection.
+        points, _ = self._client.scroll(self._table, limit=_PAGE_SIZE, with_payload=["collection", "is_position"])
+        if foreign := next((point for point in points if not point.payload), None):
+            raise self._other_shape(f"the point {foreign.id}, which no feed has written")
 
-    def _prepare(self) -> None:
-        """Create the collection and its indexes if they are missing, as after a loss, and check its shape."""
-        distance = _DISTANCES[self._distance]
-        if not self._client.collection_exists(self._table):
-            if (path := self._client.init_options["path"]) not in (None, ":memory:"):
-                create_private_directory(os.path.join(path, "collection", self._table))
-            self._client.create_collection(
-                self._table, {_VECTOR: models.VectorParams(size=self._dimensions, distance=distance)}
-            )
+    def _check_shape(self) -> set[str]:
+        """Check the collection, which must exist, and return the fields whose indexes it lacks."""
         info = self._client.get_collection(self._table)
         vectors = info.config.params.vectors
         if not isinstance(vectors, dict) or _VECTOR not in vectors:
             raise self._other_shape(f"no vector with the name {_VECTOR!r}")
         vector = vectors[_VECTOR]
-        if (vector.size, vector.distance) != (self._dimensions, distance):
+        if (vector.size, vector.distance) != (self._dimensions, _DISTANCES[self._distance]):
             raise self._other_shape(f"{vector.size} dimensions and the distance {vector.distance.value}")
-        if not self._is_local:  # The local mode has no indexes.
-            for field in _INDEXES.keys() - info.payload_schema.keys():
+        return set() if self._is_local else _INDEXES.keys() - info.payload_schema.keys()
+
+    def _prepare(self) -> None:
+        """Create the collection and its indexes if they are missing."""
+        with self._creation_lock, self._lock:
+            if not self._client.collection_exists(self._table):
+                if self._directory is not None:
+                    create_private_directory(os.path.join(self._directory, "collection", self._table))
+                vector = models.VectorParams(size=self._dimensions, distance=_DISTANCES[self._distance])
+                self._client.create_collection(self._table, {_VECTOR: vector})
+            for field in self._check_shape():
                 self._client.create_payload_index(self._table, field, _INDEXES[field])
+            self._is_prepared = True
 
 
 class _Collection:
-    """The position is in the point whose ID is that of the collection."""
+    """The position is in the point whose ID is that of the collection.
 
-    def __init__(self, client: QdrantClient, table: str, dimensions: int, collection: str) -> None:
-        self._client = client
-        self._table = table
-        self._dimensions = dimensions
+    That point also has a token, which each write replaces if it is the one that its block has read. A write that does not
+    have the token at its end was overtaken or has met a restore, and stores evidence of that instead of its position.
+    """
+
+    def __init__(self, store: Qdrant, collection: str) -> None:
+        self._store = store
+        self._client = store._client
+        self._table = store._table
         self._collection = collection
-        self._position = self._read_position()
-        """The position on which this block's changes are based."""
+        self._state = self._read_state()
+        """The payload of the position's point, on which this block's changes are based."""
+        self.has_changes = False
 
     def position(self) -> str | None:
-        self._check_position()
-        return self._position
+        return _to_position(self._state)
 
     def read(self, ids: list[str], /) -> Iterator[Row]:
-        for point in self._client.retrieve(self._table, self._keys(ids), with_vectors=True):
+        if not self._state:
+            return
+        with self._store._lock:
+            points = self._client.retrieve(self._table, self._keys(ids), with_vectors=True)
+        for point in points:
             payload = _payload(point)
             embedding = point.vector.get(_VECTOR) if isinstance(point.vector, dict) else None
             yield Row(
@@ -187,69 +206,75 @@ class _Collection:
             )
 
     def write(self, changes: Changes, position: str, /) -> None:
-        points = [self._to_point(row) for row in changes.upserts]
-        self._check_position()
-        # A restore or another writer replaces this token, so that the new position is then not stored.
-        token = str(uuid4())
-        if self._position is None:
-            first = models.PointStruct(id=self._collection, vector={}, payload={"is_position": True, "token": token})
-            self._client.upsert(self._table, [first], wait=True)
-        else:
-            self._update_position({"token": token}, _having(position=self._position))
-        self._change_rows(self._keys(changes.deletes), points, token)
-        self._update_position({"position": position}, _having(token=token))
-
-        found = self._read_position()
-        if found != position:
-            if found is None:  # The collection may have been erased, and nothing would ever erase these rows again.
-                self._delete([point.id for point in points])
-            # This write may have undone newer ones. Without a position, the feed delivers the collection again.
-            self._delete([self._collection])
-            raise ConflictError("another writer or a restore has changed the collection during a write")
-        self._position = position
+        operations: list[models.UpdateOperation] = []
+        if changes.deletes:
+            operations.append(models.DeleteOperation(delete=models.PointIdsList(points=self._keys(changes.deletes))))
+        if changes.upserts:
+            points = [self._to_point(row) for row in changes.upserts]
+            operations.append(models.UpsertOperation(upsert=models.PointsList(points=points)))
+        self._change(operations, {"position": position})
 
     def erase(self) -> None:
-        self._check_position()
-        self._client.delete(self._table, _having(collection=self._collection), wait=True)
-        self._delete([self._collection])
+        # The point stays, so that a late request can leave its evidence.
+        rows = models.FilterSelector(filter=_having(collection=self._collection))
+        self._change([models.DeleteOperation(delete=rows)], {})
 
-    def _read_position(self) -> str | None:
-        found = self._client.retrieve(self._table, [self._collection])
-        return _payload(found[0]).get("position") if found else None
+    def _read_state(self) -> dict[str, Any]:
+        with self._store._lock:
+            try:
+                found = self._client.retrieve(self._table, [self._collection])
+            except Exception:
+                # Each transport has another error for a collection that is missing.
+                if self._client.collection_exists(self._table):
+                    raise
+                self._store._is_prepared = False
+                return {}
+        return dict(_payload(found[0])) if found else {}
 
-    def _check_position(self) -> None:
-        if self._read_position() != self._position:
-            raise ConflictError("another writer or a restore has changed the collection while it was open")
-
-    def _update_position(self, payload: dict[str, str], condition: models.Filter) -> None:
-        point = models.Filter(must=[models.HasIdCondition(has_id=[self._collection]), condition])
-        self._client.set_payload(self._table, payload, point, wait=True)
-
-    def _change_rows(self, deletes: list[Any], points: list[models.PointStruct], token: str) -> None:
-        operations: list[models.UpdateOperation] = []
-        if deletes:
-            operations.append(models.DeleteOperation(delete=models.PointIdsList(points=deletes)))
-        if points:
-            operations.append(models.UpsertOperation(upsert=models.PointsList(points=points)))
-        if not operations:
-            return
-        # A request that has timed out can still arrive after newer ones, when its sender no longer checks the result.
-        position = models.HasIdCondition(has_id=[self._collection])
-        if_overtaken = models.FilterSelector(filter=models.Filter(must=[position], must_not=[_having(token=token)]))
-        operations.append(models.DeleteOperation(delete=if_overtaken))
+    def _change(self, operations: list[models.UpdateOperation], state: dict[str, Any]) -> None:
+        """Change the rows, and then replace the position, in one request. Qdrant applies its operations in order."""
+        if operations:
+            self._expect(self._state)
+        self.has_changes = True
+        if not self._store._is_prepared:
+            self._store._prepare()
+        token = str(uuid4())
+        state |= {"is_position": True, "token": token}
+        point = models.HasIdCondition(has_id=[self._collection])
+        is_mine = _having(token=token)
+        if not self._state:
+            first = models.PointStruct(id=self._collection, vector={}, payload={"is_position": True, "token": token})
+            take: models.UpdateOperation = models.UpsertOperation(upsert=models.PointsList(points=[first]))
+        else:
+            previous = self._state.get("token")
+            is_unchanged = _having(token=previous) if previous else _lacking("token")
+            take = _set_payload({"token": token}, models.Filter(must=[point, is_unchanged]))
+        request = [take, *operations]
+        if operations:
+            # Replacing the token also keeps a write that is running from discarding this.
+            evidence = {f"{_LATE}{token}": self.position() or "", "token": str(uuid4())}
+            request.append(_set_payload(evidence, models.Filter(must=[point], must_not=[is_mine])))
+        finish = models.SetPayload(payload=state, filter=models.Filter(must=[point, is_mine]))
+        request.append(models.OverwritePayloadOperation(overwrite_payload=finish))
         try:
-            self._client.batch_update_points(self._table, operations, wait=True)
-        except UnexpectedResponse as error:
+            with self._store._lock:
+                self._client.batch_update_points(self._table, request, wait=True)
+        except Exception as error:
+            self._store._is_prepared = False  # A restore may have taken the indexes.
             # Qdrant answers 400 if a request is too large, but also if it is full, which is only an outage.
-            if error.status_code == 413 or b"larger than allowed" in error.content:
+            if isinstance(error, UnexpectedResponse) and (
+                error.status_code == 413 or b"larger than allowed" in error.content
+            ):
                 raise PermanentError(str(error)) from error
             raise
+        self._expect(state)
+        self._state = state
 
-    def _delete(self, keys: list[Any]) -> None:
-        if keys:
-            self._client.delete(self._table, keys, wait=True)
+    def _expect(self, state: dict[str, Any]) -> None:
+        if self._read_state() != state:
+            raise ConflictError("another writer or a restore has changed the collection while it was open")
 
-    def _keys(self, ids: list[str]) -> list[str]:
+    def _keys(self, ids: list[str]) -> list[Any]:
         return [row_key(self._collection, id) for id in ids]
 
     def _to_point(self, row: Row) -> models.PointStruct:
@@ -261,8 +286,24 @@ class _Collection:
             "uri": row.uri,
             "metadata": json.loads(to_json(row.metadata)),
         }
-        vector: dict[str, Any] = {} if row.embedding is None else {_VECTOR: to_vector(row.embedding, self._dimensions)}
+        vector: dict[str, Any] = {}
+        if row.embedding is not None:
+            vector[_VECTOR] = to_vector(row.embedding, self._store._dimensions).tolist()
         return models.PointStruct(id=row_key(self._collection, row.id), vector=vector, payload=payload)
+
+
+def _to_position(state: dict[str, Any]) -> str | None:
+    """Return the position, followed by those on which late requests were based, which the feed understands."""
+    bases = [base for key, base in sorted(state.items()) if key.startswith(_LATE)]
+    return " ".join([state.get("position", ""), *bases]) or None
+
+
+def _set_payload(payload: dict[str, str], condition: models.Filter) -> models.SetPayloadOperation:
+    return models.SetPayloadOperation(set_payload=models.SetPayload(payload=payload, filter=condition))
+
+
+def _lacking(field: str) -> models.Filter:
+    return models.Filter(must=[models.IsEmptyCondition(is_empty=models.PayloadField(key=field))])
 
 
 def _having(**fields: str | bool) -> models.Filter:

@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-import heapq
 import json
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from ..errors import InvalidArgumentError
-from ..rows import Changes, Row
-from ._arguments import to_vector
+from ..rows import Row
+from ._arguments import Vector
 from ._embeddings import Embed
+from ._grouped import Block, GroupedStore, still_valid
 from ._sqlite_file import connect
-from ._vector_store import Distance, Match, VectorStore, to_json
+from ._vector_store import Distance, Match, to_json
 
 __all__ = ["SQLite"]
 
 _FLOAT = np.dtype("<f4")
+_MAX_PARAMETERS = 900
+"""Before version 3.32, SQLite allowed 999 in a statement."""
+_PAGE_BYTES = 1 << 19
+"""The embeddings that a search reads with one statement. A commit waits for that, and the processor's cache holds it."""
 
 # The constraints create the indexes. An index with a name of its own would keep that name when the table is renamed.
 _DEFINITION = """(
@@ -29,8 +34,8 @@ _DEFINITION = """(
     document text, uri text, metadata text, position text, unique (collection, id), unique (position, collection))"""
 
 
-class SQLite(VectorStore):
-    """Keeps all collections in one table of a SQLite database. Its transactions reject late writes.
+class SQLite(GroupedStore):
+    """Keeps all collections in one table of a SQLite database.
 
     There is no vector index, so ``search`` is exact, and reads every embedding of the collection. Each embedding is a blob
     of little-endian 32-bit floats, and the metadata is JSON. A collection's position is in its row without an ``id``.
@@ -42,7 +47,10 @@ class SQLite(VectorStore):
     Here ``:collection`` is ``str(ingest.collection(name).id)``.
 
     Args:
-        path: The database's file, which is created if it is missing. A new one is private to its owner.
+        path: The database's file. If it is missing, the feed creates it, private to its owner.
+
+    Raises:
+        WrongProcessError: In a child that was forked while another thread was using the file.
 
     ``VectorStore`` describes the other arguments.
     """
@@ -60,92 +68,153 @@ class SQLite(VectorStore):
         if os.fspath(path) in ("", ":memory:"):
             raise InvalidArgumentError("path: each transaction has its own connection, so the database must be a file")
         self._path = os.path.abspath(path)
-        with self._connect():
-            pass
+        self._definition = _DEFINITION.format(dimensions=self._dimensions)
+        self._has_any_position()  # This checks the table's shape.
+
+    def __repr__(self) -> str:
+        return f"<SQLite {self._table!r} in {self._path!r}>"
 
     def _check_process(self) -> None:
-        """Each transaction has its own connection."""
+        # Each call has its own connection.
+        if os.getpid() != self._process:
+            self._create_queues()
+            self._process = os.getpid()
 
     def _positions(self) -> dict[str, str]:
+        with self._read() as connection:
+            return dict(connection.execute(self._select_positions)) if connection else {}
+
+    def _has_any_position(self) -> bool:
+        with self._read() as connection:
+            return bool(connection and connection.execute(self._select_positions).fetchone())
+
+    @property
+    def _select_positions(self) -> str:
         # Unlike `is not null`, this condition lets SQLite skip the other rows in the index.
-        select = f"""select collection, position from "{self._table}" where position >= ''"""
-        with self._connect() as connection:
-            return dict(connection.execute(select))
+        return f"""select collection, position from "{self._table}" where position >= ''"""
 
-    @contextmanager
-    def _open(self, collection: str) -> Iterator[_Collection]:
-        with self._connect(writes=True) as connection:
+    def _read_positions(self, collections: list[str]) -> dict[str, str]:
+        with self._read() as connection:
+            return self._positions_in(connection, collections) if connection else {}
+
+    def _positions_in(self, connection: sqlite3.Connection, collections: list[str]) -> dict[str, str]:
+        select = f"""select collection, position from "{self._table}" where id is null and collection in"""
+        return dict(_select_among(connection, select, [], collections))
+
+    def _read_rows(self, keys: list[tuple[str, str]]) -> dict[tuple[str, str], Row]:
+        ids_by_collection: dict[str, list[str]] = {}
+        for collection, id in keys:
+            ids_by_collection.setdefault(collection, []).append(id)
+        select = f"""select id, seq_id, embedding, document, uri, metadata from "{self._table}"
+            where collection = ? and id in"""
+        rows = {}
+        with self._read() as connection:
+            if connection is None:
+                return {}
+            for collection, ids in ids_by_collection.items():
+                for id, seq_id, blob, document, uri, metadata in _select_among(connection, select, [collection], ids):
+                    embedding = None if blob is None else np.frombuffer(blob, _FLOAT)
+                    rows[collection, id] = Row(id, seq_id, embedding, document, uri, json.loads(metadata))
+        return rows
+
+    def _commit(self, blocks: list[Block]) -> list[Block]:
+        table = f'"{self._table}"'
+        with connect(self._path, writes=True) as connection:
             connection.execute("begin immediate")
-            yield _Collection(connection, self._table, self._dimensions, collection)
+            if not self._has_table(connection):
+                connection.execute(f"create table {table} {self._definition}")
+            blocks = still_valid(blocks, self._positions_in(connection, [block.collection for block in blocks]))
+            erased = [(block.collection,) for block in blocks if block.is_erased]
+            connection.executemany(f"delete from {table} where collection = ?", erased)
+            deletes = [(block.collection, id) for block in blocks for id in block.deletes]
+            connection.executemany(f"delete from {table} where collection = ? and id = ?", deletes)
+            # The unique index does not replace a row whose ID is null.
+            moved = [block.collection for block in blocks if block.old_position is not None]
+            list(_select_among(connection, f"delete from {table} where id is null and collection in", [], moved))
+            rows = [values for block in blocks for values in _to_values(block)]
+            # Each statement lets go of the interpreter's lock, which is slow to get back from other threads.
+            for start in range(0, len(rows), _MAX_PARAMETERS // 8):
+                page = rows[start : start + _MAX_PARAMETERS // 8]
+                replace = f"replace into {table} values " + ", ".join(["(?, ?, ?, ?, ?, ?, ?, ?)"] * len(page))
+                connection.execute(replace, [value for values in page for value in values])
             connection.execute("commit")
+        return blocks
 
-    def _search(self, collection: str, vector: list[float], limit: int) -> list[Match]:
-        query = np.array(vector)
-        select = f"""select id, embedding, document, uri, metadata from "{self._table}"
-            where collection = ? and embedding is not null"""
-        with self._connect() as connection:
-            matches = (
-                Match(id, _distance(self._distance, query, blob), document, uri, json.loads(metadata))
-                for id, blob, document, uri, metadata in connection.execute(select, [collection])
-            )
-            return heapq.nsmallest(limit, matches, key=lambda match: match.distance)
+    def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
+        page_rows = max(1, _PAGE_BYTES // vector.nbytes)
+        select = f"""select id, embedding from "{self._table}" where collection = ? and id {{}} ?
+            and embedding is not null order by id limit {page_rows}"""
+        details = f"""select id, embedding, document, uri, metadata from "{self._table}"
+            where collection = ? and embedding is not null and id in"""
+        ids: list[str] = []
+        distances = []
+        with self._read() as connection:
+            if connection is None:
+                return []
+            page = connection.execute(select.format(">="), [collection, ""]).fetchall()
+            while page:
+                ids += [id for id, _ in page]
+                distances.append(self._distances(vector, [blob for _, blob in page]))
+                page = connection.execute(select.format(">"), [collection, ids[-1]]).fetchall()
+            # A commit between two statements may have changed or deleted some of the nearest rows.
+            ranking = np.argsort(np.concatenate(distances), kind="stable").tolist() if ids else []
+            found: list[Any] = []
+            while ranking and len(found) < limit:
+                nearest, ranking = ranking[: limit - len(found)], ranking[limit - len(found) :]
+                found += _select_among(connection, details, [collection], [ids[index] for index in nearest])
+        final = self._distances(vector, [blob for _, blob, *_ in found]).tolist()
+        matches = (
+            Match(id, distance, document, uri, json.loads(metadata))
+            for (id, _, document, uri, metadata), distance in zip(found, final, strict=True)
+        )
+        return sorted(matches, key=lambda match: (match.distance, match.id))
+
+    def _distances(self, vector: Vector, blobs: list[bytes]) -> npt.NDArray[np.float64]:
+        query = vector.astype(float)
+        embeddings = np.frombuffer(b"".join(blobs), _FLOAT).reshape(-1, self._dimensions).astype(float)
+        if self._distance == "l2":
+            return _lengths(embeddings - query)
+        products: npt.NDArray[np.float64] = np.einsum("ij,j->i", embeddings, query)
+        if self._distance == "inner_product":
+            return -products
+        lengths = np.linalg.norm(query) * _lengths(embeddings)
+        return 1 - products / np.where(lengths == 0, 1, lengths)
 
     @contextmanager
-    def _connect(self, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
-        definition = _DEFINITION.format(dimensions=self._dimensions)
-        with connect(self._path, writes=writes) as connection:
-            connection.execute(f'create table if not exists "{self._table}" {definition}')
-            # SQLite ignores the case of a name, so two stores could otherwise share a table.
-            select = "select name, sql from sqlite_master where name = ? collate nocase"
-            name, statement = connection.execute(select, [self._table]).fetchone()
-            if name != self._table or not statement.endswith(definition):
+    def _read(self) -> Iterator[sqlite3.Connection | None]:
+        """Yield a connection, or ``None`` if the table is missing."""
+        with connect(self._path) as connection:
+            yield connection if self._has_table(connection) else None
+
+    def _has_table(self, connection: sqlite3.Connection) -> bool:
+        """Return whether the table exists, and check its shape."""
+        # SQLite ignores the case of a name, so two stores could otherwise share a table.
+        select = "select name, sql from sqlite_master where name = ? collate nocase"
+        for name, statement in connection.execute(select, [self._table]).fetchall():
+            if name != self._table or not statement.endswith(self._definition):
                 raise self._other_shape(f"the definition {' '.join(statement.split())!r}")
-            yield connection
+            return True
+        return False
 
 
-class _Collection:
-    def __init__(self, connection: sqlite3.Connection, table: str, dimensions: int, collection: str) -> None:
-        self._connection = connection
-        self._table = f'"{table}"'
-        self._dimensions = dimensions
-        self._collection = collection
-
-    def position(self) -> str | None:
-        select = f"select position from {self._table} where collection = ? and id is null"
-        found = self._connection.execute(select, [self._collection]).fetchone()
-        return None if found is None else str(found[0])
-
-    def read(self, ids: list[str], /) -> Iterator[Row]:
-        select = f"select seq_id, embedding, document, uri, metadata from {self._table} where collection = ? and id = ?"
-        for id in ids:
-            for seq_id, blob, document, uri, metadata in self._connection.execute(select, [self._collection, id]):
-                embedding = None if blob is None else np.frombuffer(blob, _FLOAT)
-                yield Row(id, seq_id, embedding, document, uri, json.loads(metadata))
-
-    def write(self, changes: Changes, position: str, /) -> None:
-        delete = f"delete from {self._table} where collection = ? and id = ?"
-        self._connection.executemany(delete, [(self._collection, id) for id in changes.deletes])
-        replace = f"replace into {self._table} values (?, ?, ?, ?, ?, ?, ?, null)"
-        self._connection.executemany(replace, map(self._to_values, changes.upserts))
-        self._connection.execute(f"delete from {self._table} where collection = ? and id is null", [self._collection])
-        insert = f"insert into {self._table} (collection, position) values (?, ?)"
-        self._connection.execute(insert, [self._collection, position])
-
-    def erase(self) -> None:
-        self._connection.execute(f"delete from {self._table} where collection = ?", [self._collection])
-
-    def _to_values(self, row: Row) -> tuple[object, ...]:
-        blob = None if row.embedding is None else np.array(to_vector(row.embedding, self._dimensions), _FLOAT).tobytes()
-        return self._collection, row.id, row.seq_id, blob, row.document, row.uri, to_json(row.metadata)
+def _select_among(
+    connection: sqlite3.Connection, statement: str, parameters: list[str], values: Sequence[str]
+) -> Iterator[Any]:
+    """Run a statement that ends with ``in`` for any number of values, and yield its rows."""
+    for start in range(0, len(values), _MAX_PARAMETERS):
+        page = values[start : start + _MAX_PARAMETERS]
+        yield from connection.execute(f"{statement} ({', '.join('?' * len(page))})", [*parameters, *page]).fetchall()
 
 
-def _distance(distance: Distance, query: npt.NDArray[np.float64], blob: bytes) -> float:
-    embedding = np.frombuffer(blob, _FLOAT).astype(float)
-    match distance:
-        case "l2":
-            return float(np.linalg.norm(query - embedding))
-        case "inner_product":
-            return -float(query @ embedding)
-        case "cosine":
-            lengths = float(np.linalg.norm(query) * np.linalg.norm(embedding))
-            return 1 - float(query @ embedding) / lengths if lengths else 1.0
+def _to_values(block: Block) -> Iterator[tuple[object, ...]]:
+    """Yield the rows of the table that a block writes."""
+    for id, seq_id, vector, document, uri, metadata in block.upserts.values():
+        blob = None if vector is None else vector.astype(_FLOAT, copy=False).tobytes()
+        yield block.collection, id, seq_id, blob, document, uri, to_json(metadata), None
+    if not block.is_erased:
+        yield block.collection, None, None, None, None, None, None, block.new_position
+
+
+def _lengths(vectors: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+    lengths: npt.NDArray[np.float64] = np.sqrt(np.einsum("ij,ij->i", vectors, vectors))
+    return lengths

@@ -144,6 +144,11 @@ pub trait Backend: Send + Sync {
     /// Returns the backend's limits and capabilities.
     fn info(&self) -> &BackendInfo;
 
+    /// Returns whether the backend stores collections itself, as opposed to calling the [`Ingest`](crate::ingest::Ingest) of a service.
+    fn stores_collections(&self) -> bool {
+        true
+    }
+
     /// Fails if the backend has been closed. Must not block.
     fn check_open(&self) -> Result<()>;
 

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 
-use super::store::{RawCollection, RawStore, StoreResult};
+use super::store::{Aborted, RawCollection, RawStore, StoreResult};
 use crate::sync::{Condvar, Mutex, thread_local};
 use crate::{StreamId, StreamName};
 
@@ -45,6 +45,21 @@ impl StoreAccess {
         let mut result = None;
         self.store.open(collection, &mut |stored| work(stored).map(|value| result = Some(value)))?;
         result.ok_or_else(|| "the store's open has not run its work, or has ignored that work's error".into())
+    }
+
+    /// Runs `work` on a collection, and then fails the block, so that a store with transactions discards the changes.
+    pub(super) fn open_and_abort(
+        &self,
+        collection: &StreamName,
+        mut work: impl FnMut(&mut dyn RawCollection) -> StoreResult + Send,
+    ) -> StoreResult {
+        let mut is_done = false;
+        let result = self.open(collection, |stored| {
+            work(stored)?;
+            is_done = true;
+            Err(Aborted.into())
+        });
+        if is_done { Ok(()) } else { result }
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::position::{Position, RecordId};
 use crate::ingest::backend::{PageRequest, read_status};
+use crate::ingest::notes::Note;
 use crate::ingest::{CollectionInfo, Ingest};
 use crate::log::metadata::claims::ClaimedCursor;
 use crate::log::metadata::cursors::deletion_waits;
@@ -60,6 +61,49 @@ impl Extent {
     /// Returns whether the feed has yet to follow the collection's last deletion, or has consumed nothing since.
     pub(super) fn has_waiting_deletion(&self) -> bool {
         self.cursor.is_some_and(|cursor| deletion_waits(cursor.offset, self.last_deleted, true))
+    }
+
+    /// Returns whether the collection may have been deleted since the store got the rows of a lost position.
+    pub(super) fn may_have_deleted(&self, ingest: &Ingest, lost: Position) -> Result<bool> {
+        if lost.is_mark() || self.has_delivered_after(self.last_deleted) {
+            return Ok(false);
+        }
+        Ok(self.has_waiting_deletion()
+            || lost.deleted < self.last_deleted
+            || Note::empty_deletion(ingest.backend()?, self.id()).get()? == [self.last_deleted])
+    }
+
+    /// Returns the mark of the last deletion. It also covers an `earlier` one, which may belong to another history.
+    pub(super) fn mark(&self, earlier: Option<Position>) -> Position {
+        let earlier = earlier.map(|mark| mark.anchor).unwrap_or_default();
+        let offset = self.last_deleted.max(earlier.offset);
+        Position::mark(RecordId { offset, seq_id: self.purged.seq_id.max(earlier.seq_id) })
+    }
+
+    /// Returns whether the collection has been deleted again since the store got `mark`.
+    pub(super) fn is_deleted_since(&self, mark: Position) -> bool {
+        self.last_deleted > mark.deleted || !self.exists() && self.purged.seq_id > mark.anchor.seq_id
+    }
+
+    /// Returns the log offset through which the records are deleted, by this log or by the deletion that `position` follows.
+    ///
+    /// If the log has lost that deletion, it may have reused some of the deleted log offsets for newer records.
+    pub(super) fn deleted_through(&self, ingest: &Ingest, position: Position) -> Result<LogOffset> {
+        let is_older = |seq_id| seq_id <= position.anchor.seq_id;
+        let mut high = position.deleted.min(self.last.offset);
+        if high <= self.last_deleted || self.is_purged() && !is_older(self.purged.seq_id) {
+            return Ok(self.last_deleted);
+        }
+        let mut low = if is_older(self.last.seq_id) { high } else { self.purged.offset.min(high) };
+        while low < high {
+            let middle = LogOffset(low.0.midpoint(high.0)).next();
+            if ingest.collection(self.id()).seq_id_at(middle)?.is_none_or(is_older) {
+                low = middle;
+            } else {
+                high = middle.previous();
+            }
+        }
+        Ok(low)
     }
 
     /// Fails unless the log can deliver the whole collection again.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::access::is_in_store;
 use super::comparison::compare;
-use super::schedule::{Intervals, Period, Schedule};
+use super::schedule::{Intervals, MAX_RETRY_PAUSE, Period, Schedule};
+use super::store::StoreResult;
 use super::writer::Writer;
 use crate::hub::{describe_panic, in_callback};
 use crate::ingest::Subscriptions;
@@ -18,6 +19,8 @@ use crate::{Error, Result, StreamId};
 
 /// How often to look whether a comparison is due or the delivery has ended. That needs no I/O.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often to read the [board](super::board).
+const BOARD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a feed's handle shares with its background task.
 pub(super) struct Monitor {
@@ -36,6 +39,8 @@ pub(super) struct State {
     pub(super) reason: Option<Result<()>>,
     /// Whether the last call to the store has returned.
     pub(super) has_ended: bool,
+    /// When to read the board again.
+    board_due: Instant,
 }
 
 impl Monitor {
@@ -46,7 +51,8 @@ impl Monitor {
         intervals: Intervals,
         pool: &Pool,
     ) -> Arc<Monitor> {
-        let state = Mutex::new(State { schedule: Schedule::new(intervals), reason: None, has_ended: false });
+        let schedule = Schedule::new(intervals);
+        let state = Mutex::new(State { schedule, reason: None, has_ended: false, board_due: Instant::now() });
         let monitor = Monitor {
             writer,
             subscriptions,
@@ -87,6 +93,7 @@ impl Monitor {
     }
 
     fn check_delivery(&self) -> Result<()> {
+        self.writer.label.check()?;
         self.subscriptions.check_running().map_err(|error| match error {
             // Only a reset, or a log without the cursor, ends the subscriptions in this way.
             Error::Invalid(_) => Error::cursor_reset(StreamId::ALL, &self.writer.cursor),
@@ -148,7 +155,15 @@ impl Monitor {
 
     /// Fails only if the feed has to end.
     fn compare_if_due(&self) -> Result<()> {
-        let Some(period) = self.period() else { return Ok(()) };
+        let Some(period) = self.period() else { return self.confirm_if_due() };
+        // A comparison reports it if the log cannot be read.
+        if self.is_board_due()
+            && let Ok(notices) = self.writer.board().and_then(|board| board.read())
+            && !(notices.late_writes.is_empty()
+                && self.writer.label.is_published(period.tenure, notices.label.as_deref()))
+        {
+            self.writer.wants_comparison.store(true, Ordering::SeqCst);
+        }
         let is_wanted = self.writer.wants_comparison.load(Ordering::SeqCst);
         if self.state.lock().schedule.is_due(period, is_wanted, Instant::now()) {
             self.compare(period)?;
@@ -156,19 +171,49 @@ impl Monitor {
         Ok(())
     }
 
-    /// Compares the store with the log, and records the result. Fails only if the feed has to end.
+    /// Does the work of a process that stands by. Fails only if the feed has to end.
+    fn confirm_if_due(&self) -> Result<()> {
+        if self.is_board_due()
+            && let Err(error) = without_panic(|| self.writer.confirm_store())
+        {
+            self.check_running()?;
+            self.writer.reports.comparison_failed(&error.to_string());
+            self.state.lock().board_due = Instant::now() + MAX_RETRY_PAUSE;
+        }
+        Ok(())
+    }
+
+    fn is_board_due(&self) -> bool {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let is_due = state.board_due <= now;
+        if is_due {
+            state.board_due = now + BOARD_INTERVAL;
+        }
+        is_due
+    }
+
+    /// Answers what is on the board, compares the store with the log, and records the result. Fails only if the feed has to end.
     pub(super) fn compare(&self, period: Period) -> Result<()> {
         let Monitor { writer, subscriptions, .. } = self;
         writer.wants_comparison.store(false, Ordering::SeqCst);
         let is_active = || !writer.interrupt.is_raised() && subscriptions.tenure() == Some(period.tenure);
         let compare = || {
-            catch_unwind(AssertUnwindSafe(|| compare(writer, subscriptions, is_active)))
-                .unwrap_or_else(|payload| Err(describe_panic("the store", payload).into()))
+            writer.claim_store()?;
+            let notices = writer.board()?.read()?;
+            // A collection whose position cannot be moved must not keep the others from being compared.
+            let late_writes = notices.late_writes.iter().take_while(|_| is_active());
+            let undone: Vec<_> = late_writes.map(|write| writer.undo_late_write(write)).collect();
+            let comparison = compare(writer, subscriptions, is_active)?;
+            if is_active() {
+                writer
+                    .publish_label(period.tenure, [comparison.label.as_deref(), notices.label.as_deref()])?;
+            }
+            undone.into_iter().collect::<StoreResult>().map(|()| comparison.has_rolled_back)
         };
         let result = match writer.ingest.backend()?.check_appends() {
             // Such a handle can neither keep a collection nor say that it has stopped any.
             Err(error @ Error::Diverged { .. }) => return Err(error),
-            result => result.map_err(Into::into).and_then(|()| compare()),
+            result => result.map_err(Into::into).and_then(|()| without_panic(compare)),
         };
         if let Err(error) = &result {
             self.check_running()?;
@@ -184,4 +229,10 @@ impl Monitor {
         self.changed.notify_all();
         Ok(())
     }
+}
+
+/// Turns a panic of the store into an error.
+fn without_panic<T>(work: impl FnOnce() -> StoreResult<T>) -> StoreResult<T> {
+    catch_unwind(AssertUnwindSafe(work))
+        .unwrap_or_else(|payload| Err(describe_panic("the store", payload).into()))
 }

@@ -53,8 +53,16 @@ pub(super) struct DeadLetters {
 
 impl DeadLetters {
     pub(super) fn open(collection: Collection, feed: &str) -> Result<DeadLetters> {
-        collection.cursor(REVIEW_CURSOR).skip_deletion()?;
-        Ok(DeadLetters { collection, feed: feed.to_owned() })
+        let letters = DeadLetters { collection, feed: feed.to_owned() };
+        letters.create_cursor().map(|()| letters)
+    }
+
+    fn create_cursor(&self) -> Result<()> {
+        match self.collection.cursor(REVIEW_CURSOR).open() {
+            // Only the cursor's own consumer may pass a deletion of the letters. Until then, it holds back their purges.
+            Ok(_) | Err(Error::Deleted { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     pub(super) fn id(&self) -> StreamId {
@@ -80,9 +88,7 @@ impl DeadLetters {
             .metadata_entry("collection", name)
             .metadata_entry("seq_id", entry.seq_id.0.cast_signed())
             .metadata_entry(LETTER_KEY, self.feed.as_str());
-        // The letters may have been deleted, which is one way to review them.
-        let cursor = self.collection.cursor(REVIEW_CURSOR).skip_deletion();
-        match cursor.and_then(|_| append(&self.collection, letter.clone())) {
+        match self.create_cursor().and_then(|()| append(&self.collection, letter.clone())) {
             // A retry could wait for space that only this consumer can free.
             Err(refusal) if refusal.kind() == ErrorKind::Retry && !refusal.is_unavailable() => {
                 reports.error(&format!("could not store the dead letter {letter:?}: {refusal}"));

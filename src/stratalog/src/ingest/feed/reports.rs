@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::extent::Extent;
 use crate::hub::{Incident, ReportLimit, Reporter};
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::{StreamId, SubscriptionId, telemetry};
+use crate::{Error, StreamId, StreamName, SubscriptionId, telemetry};
 
 /// The number of collections between two reports of progress.
 const PROGRESS_STEP: usize = 500;
@@ -18,6 +18,7 @@ pub(super) struct Reports {
     erasures: ReportLimit,
     keeps: ReportLimit,
     skips: ReportLimit,
+    late_writes: ReportLimit,
     failures: ReportLimit,
 }
 
@@ -30,6 +31,7 @@ impl Reports {
             erasures: ReportLimit::default(),
             keeps: ReportLimit::default(),
             skips: ReportLimit::default(),
+            late_writes: ReportLimit::default(),
             failures: ReportLimit::default(),
         }
     }
@@ -59,6 +61,24 @@ impl Reports {
         let message =
             format!("keeps the rows of collection {extent}, although the log has lost its newest records");
         self.warn_within(&self.keeps, extent.id(), &message);
+    }
+
+    pub(super) fn late_write(&self, extent: &Extent) {
+        let message = format!(
+            "has learned that a process has written to collection {extent} without the lease, and delivers those records \
+             again unless the store has transactions"
+        );
+        self.warn_within(&self.late_writes, extent.id(), &message);
+    }
+
+    pub(super) fn late_write_unreported(&self, collection: &StreamName, error: &Error) {
+        if let Some(omissions) = self.late_writes.admit(collection.id()) {
+            self.error(&format!(
+                "may have written to collection {collection} without the lease, and cannot record that in the log: {error}. If \
+                 this feed ends first, and the store has no transactions, erase the collection from the store, which the next \
+                 feed then fills again{omissions}"
+            ));
+        }
     }
 
     /// Counts and reports purged records that the store will never get.

@@ -1,9 +1,9 @@
 //! The rule by which a feed decides what to do with a collection.
 
 use super::extent::Extent;
-use super::position::{InvalidPosition, Position};
-use crate::Result;
+use super::position::{InvalidPosition, Position, Stored};
 use crate::ingest::Ingest;
+use crate::{LogOffset, Result};
 
 /// The options that the rule depends on.
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,7 +19,9 @@ pub(super) enum Standing {
     Empty,
     /// The log has the position's record, or had it before a purge or a deletion.
     Known(Position),
-    /// The log has never had the position's record, or has lost it.
+    /// The store has the mark of a deletion, and the log has none of the deleted records.
+    Deleted(Position),
+    /// The log has never had the position's record, or has lost it. If that is a mark, the log has lost the deletion.
     Lost(Position),
     Invalid(InvalidPosition),
 }
@@ -27,25 +29,57 @@ pub(super) enum Standing {
 impl Standing {
     /// Looks up the text that a store has returned as its position in each collection, with a few requests for all of them.
     pub(super) fn of_all(ingest: &Ingest, texts: &[(&Extent, Option<&str>)]) -> Result<Vec<Standing>> {
-        let positions: Vec<_> =
-            texts.iter().map(|(extent, text)| (*extent, Position::parse(*text, extent.last))).collect();
-        let anchors: Vec<_> = positions
+        let parsed: Vec<_> =
+            texts.iter().map(|(extent, text)| (*extent, Stored::parse(*text, extent.last))).collect();
+        let anchors: Vec<_> = parsed
             .iter()
-            .filter_map(|(extent, position)| Some((*extent, position.clone().ok()??.anchor)))
+            .filter_map(|(extent, stored)| Some((*extent, stored.as_ref().ok()?.position?)))
+            .filter_map(|(extent, position)| (!position.is_mark()).then_some((extent, position.anchor)))
             .collect();
         let mut are_known = Extent::have_records(ingest, &anchors)?.into_iter();
-        let standing = |(_, position)| match position {
-            Ok(None) => Standing::Empty,
-            Ok(Some(position)) if are_known.next() == Some(true) => Standing::Known(position),
-            Ok(Some(position)) => Standing::Lost(position),
-            Err(invalid) => Standing::Invalid(invalid),
+        let standing = |(extent, stored): (&Extent, _)| {
+            let Stored { position, late } = match stored {
+                Ok(stored) => stored,
+                Err(invalid) => return Ok(Standing::Invalid(invalid)),
+            };
+            let standing = match position {
+                None => Standing::Empty,
+                Some(mark) if mark.is_mark() => match extent.deleted_through(ingest, mark)? {
+                    offset if offset == extent.last_deleted => Standing::Deleted(mark),
+                    _ => Standing::Lost(mark),
+                },
+                Some(position) if are_known.next() == Some(true) => Standing::Known(position),
+                Some(position) => Standing::Lost(position),
+            };
+            Ok(late.into_iter().fold(standing, |standing, after| standing.after_late_write(after, extent)))
         };
-        Ok(positions.into_iter().map(standing).collect())
+        parsed.into_iter().map(standing).collect()
     }
 
-    /// Returns the position if it is valid in this log.
+    /// Returns the position if it is that of rows, and is valid in this log.
     pub(super) fn position(&self) -> Option<Position> {
         if let Standing::Known(position) = self { Some(*position) } else { None }
+    }
+
+    /// Returns the mark of a deletion, if the store has one that is valid in this log.
+    pub(super) fn mark(&self) -> Option<Position> {
+        if let Standing::Deleted(mark) = self { Some(*mark) } else { None }
+    }
+
+    /// Returns what remains of this if a late write has applied records that follow the log offset `after`.
+    pub(super) fn after_late_write(self, after: LogOffset, extent: &Extent) -> Standing {
+        let mark = extent.mark(self.mark());
+        match self {
+            Standing::Lost(lost) => Standing::Lost(lost.back_to(after)),
+            Standing::Known(position) if after >= mark.deleted || position.anchor.offset <= mark.deleted => {
+                Standing::Known(position.back_to(after))
+            }
+            // The write has brought back rows of a deleted collection.
+            Standing::Empty | Standing::Known(_) | Standing::Deleted(_) if after < mark.deleted => {
+                Standing::Deleted(mark.incomplete())
+            }
+            unchanged => unchanged,
+        }
     }
 }
 
@@ -68,6 +102,8 @@ pub(super) enum Verdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Diverged,
+    /// The collection has diverged, because the log has records whose deletion the store has followed.
+    LostDeletion,
     /// The store needs this many records that the log has purged.
     Purged(u64),
     InvalidPosition(InvalidPosition),
@@ -76,8 +112,8 @@ pub(super) enum Obstacle {
 impl Rule {
     /// 1. A position names the last record that the store has applied.
     /// 2. If the log has that record, the feed continues after it. If the log has deleted it, the feed erases the rows.
-    /// 3. Otherwise the collection has *diverged*. The feed changes nothing in it, not even for a deletion, and says so until
-    ///    someone acts. The other collections continue.
+    /// 3. Otherwise the collection has *diverged*, as it has if the log has lost its deletion. The feed changes nothing in it, not
+    ///    even for a deletion, and says so until someone acts. The other collections continue.
     /// 4. The operator brings the right log or store back, or chooses once: `keep` continues on top of the rows, and `rebuild`
     ///    erases them and delivers the collection again. `rebuild` refuses if the log has purged any of it.
     /// 5. With `keep_lost_records`, the feed keeps by itself if the log has only lost a collection's newest records, as in an
@@ -89,8 +125,17 @@ impl Rule {
                 return Verdict::Erase;
             }
             Standing::Known(position) => Some(position),
+            Standing::Deleted(mark)
+                if extent.is_deleted_since(mark) || !mark.is_complete() && !extent.is_purged() =>
+            {
+                return Verdict::Erase;
+            }
+            Standing::Deleted(_) => None,
+            Standing::Lost(lost) if lost.is_mark() => return Verdict::Stop(Obstacle::LostDeletion),
             Standing::Lost(lost)
-                if self.keeps_lost_records && extent.shared_with(lost) > extent.last_deleted =>
+                if self.keeps_lost_records
+                    && lost.deleted <= extent.last_deleted
+                    && extent.shared_with(lost) > extent.last_deleted =>
             {
                 return Verdict::Keep(lost);
             }
@@ -106,6 +151,11 @@ impl Rule {
 }
 
 impl Obstacle {
+    /// Returns whether `keep` and `rebuild` resolve this.
+    pub(super) fn is_divergence(&self) -> bool {
+        matches!(self, Obstacle::Diverged | Obstacle::LostDeletion)
+    }
+
     /// Says what has happened to a collection, and what to do about it.
     pub(super) fn explain(&self, collection: &Extent) -> String {
         match self {
@@ -118,6 +168,11 @@ impl Obstacle {
                 "collection {collection} has diverged: the store has records that the log lacks, so the log was restored or \
                  replaced, or the store belongs to another log. Bring the right log or store back, or call the feed's keep to \
                  continue on top of the store's rows, or its rebuild to erase them and deliver the collection again"
+            ),
+            Obstacle::LostDeletion => format!(
+                "collection {collection} has diverged: it was deleted, but the log has its records again, so the log was restored \
+                 or replaced. Delete it again, or call the feed's keep to leave those records out of the store, or its rebuild \
+                 to deliver them"
             ),
             Obstacle::Purged(records) => format!(
                 "the store lacks {records} records of collection {collection} that the log has purged; restore a backup of the \

@@ -6,7 +6,7 @@ use crate::ingest::subscriptions::Tenure;
 use crate::sync::Instant;
 
 /// The longest pause after a comparison that has failed.
-const MAX_RETRY_PAUSE: Duration = Duration::from_secs(5);
+pub(super) const MAX_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The times between two comparisons.
 #[derive(Debug, Clone, Copy)]

@@ -27,7 +27,7 @@ const RENEWALS_PER_TIMEOUT: u32 = 5;
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One process's view of a lease.
-pub(super) struct Lease {
+pub(in crate::ingest) struct Lease {
     backend: Arc<dyn Backend>,
     stream: StreamId,
     timeout: Duration,
@@ -84,7 +84,7 @@ impl Lease {
     }
 
     /// Returns the current term if this process holds the lease, even if that has expired.
-    pub(super) fn term(&self) -> Option<Term> {
+    pub(in crate::ingest) fn term(&self) -> Option<Term> {
         self.grant().map(|grant| grant.term)
     }
 
@@ -92,7 +92,7 @@ impl Lease {
     ///
     /// The last tenth of the timeout is left to a callback that has just started. A wider margin would leave a slow link
     /// less time to deliver.
-    pub(super) fn state_of(&self, term: Term) -> LeaseState {
+    pub(in crate::ingest) fn state_of(&self, term: Term) -> LeaseState {
         match self.grant().filter(|grant| grant.term == term) {
             Some(grant) if grant.renewed_at.elapsed() < grant.timeout * 9 / 10 => LeaseState::Valid,
             Some(_) => LeaseState::Expired,

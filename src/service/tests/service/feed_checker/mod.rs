@@ -1,7 +1,8 @@
 //! Drives a real feed and a real log, in memory, through all short histories and many random ones.
 //!
 //! Without a fault of the log, the store must end equal to it, and nothing may diverge. With any faults, no row may be erased
-//! without a deletion or consent, and a collection that differs must be listed, unless it was kept.
+//! without a deletion or consent, a collection that differs must be listed, unless it was kept, and no deleted row may come
+//! back once the feed has followed its deletion, unless it was rebuilt.
 //!
 //! `SEED` sets the first random history, and `HISTORIES` their number.
 

@@ -1,7 +1,8 @@
 //! Runs one history on a real feed and a real log, and checks the properties.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,12 +11,17 @@ use stratalog::ingest::{Collection, Feed, FeedOptions, Ingest, IngestOptions, Op
 use stratalog::storage::MemoryStorage;
 use stratalog::{Error, LogOffset, StreamId, SubscriptionState};
 use testkit::store::{BAD_DOCUMENT, MemoryStore, Point, Table, Tables};
-use testkit::{TIMEOUT, small_options};
+use testkit::{TIMEOUT, small_options, wait_until};
+use tokio::runtime::Runtime;
 
 use super::history::{COLLECTIONS, Event, History, Interruption};
 use super::model::Model;
+use crate::paused::Process;
+use crate::support::{TestServer, connect};
 
 type Models = [Model; COLLECTIONS.len()];
+
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// How a history has ended.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,6 +41,7 @@ pub(super) fn run(history: &History) -> Outcome {
     let mut world = World::new(history);
     let result =
         history.events.iter().try_for_each(|event| world.apply(*event)).and_then(|()| world.check_end());
+    world.stop_service();
     let watch = world.watch.lock();
     match result.err().or_else(|| watch.violation.clone()) {
         None if watch.has_erased_lost_fork => Outcome::ErasedLostFork,
@@ -56,12 +63,17 @@ struct Watch {
     /// The collection, the number of points that remain, and what then happens.
     interruption: Option<(StreamId, u32, Interruption)>,
     is_killed: bool,
+    is_paused: bool,
     is_rebuilding: bool,
     was_restored: bool,
     was_restored_during_call: bool,
     was_half_written: bool,
     has_erased_lost_fork: bool,
     has_log_fault: bool,
+    /// The collection to which a paused process is writing, or has written.
+    paused_in: Option<StreamId>,
+    /// The documents of each collection whose deletion the store has followed, in any history.
+    erased: BTreeMap<StreamId, BTreeSet<String>>,
     violation: Option<String>,
 }
 
@@ -101,6 +113,8 @@ impl Watch {
 
     fn restore(&mut self, store: &MemoryStore) {
         self.was_restored = true;
+        self.was_restored_during_call |= self.is_paused;
+        self.erased.clear();
         store.restore(&self.store_backup);
     }
 
@@ -122,6 +136,9 @@ impl Watch {
 struct World<'a> {
     history: &'a History,
     feed: Option<Feed>,
+    paused: Option<Process>,
+    /// The service through which a process that is to be paused reaches the log.
+    service: Option<TestServer>,
     ingest: Ingest,
     storage: MemoryStorage,
     store: Arc<MemoryStore>,
@@ -143,6 +160,8 @@ impl<'a> World<'a> {
         World {
             history,
             feed: None,
+            paused: None,
+            service: None,
             ingest: open(&storage),
             storage,
             store,
@@ -159,13 +178,16 @@ impl<'a> World<'a> {
     }
 
     fn apply(&mut self, event: Event) -> Result<(), String> {
+        // The paused process has a connection to this log.
+        if matches!(event, Event::RestoreLog | Event::ReplaceLog | Event::ReturnLog) && self.paused.is_some()
+        {
+            self.apply(Event::Resume(false))?;
+        }
+        let mut deleted = None;
         match event {
-            Event::Upsert(index, id) => {
-                self.next_document += 1;
-                let document = format!("{}{}", COLLECTIONS[index], self.next_document);
-                self.watch.lock().models[index].upsert(id, document.clone());
-                self.append(index, OperationRecord::upsert(id).document(document));
-            }
+            Event::Upsert(index, id) => self.upsert(index, id),
+            Event::Pause(index, id, points) => self.pause(index, id, points),
+            Event::Resume(is_hidden) => self.resume(is_hidden),
             Event::DeleteRow(index, id) => {
                 self.watch.lock().models[index].rows.remove(&id.to_string());
                 self.append(index, OperationRecord::delete(id));
@@ -175,11 +197,8 @@ impl<'a> World<'a> {
                 self.append(index, OperationRecord::upsert("w").document(BAD_DOCUMENT));
             }
             Event::Delete(index) => {
-                let is_known_to_feed = self.collection(index).cursor("feed").get().unwrap().is_some();
-                if is_known_to_feed {
-                    self.deleted_since_restore.insert(self.collection(index).id());
-                }
-                self.watch.lock().models[index].delete();
+                self.deleted_since_restore.insert(self.collection(index).id());
+                deleted = Some((index, self.watch.lock().models[index].delete()));
                 self.collection(index).delete().unwrap();
             }
             Event::Fork { source, target } => self.fork(source, target),
@@ -211,8 +230,83 @@ impl<'a> World<'a> {
             Event::Keep | Event::Rebuild => self.resolve(event)?,
         }
         self.settle()?;
+        self.check_deletions(deleted)?;
         // A collection without records has lost more than its newest ones.
         self.note_keeps(|model| self.history.keeps_lost_records && model.last_offset > model.last_deleted)
+    }
+
+    fn upsert(&mut self, index: usize, id: char) {
+        self.next_document += 1;
+        let document = format!("{}{}", COLLECTIONS[index], self.next_document);
+        self.watch.lock().models[index].upsert(id, document.clone());
+        self.append(index, OperationRecord::upsert(id).document(document));
+    }
+
+    fn pause(&mut self, index: usize, id: char, points: u32) {
+        self.feed = None;
+        self.upsert(index, id);
+        let serve = || RUNTIME.block_on(TestServer::with_ingest(self.ingest.clone(), |_| ()));
+        let address = self.service.get_or_insert_with(serve).address;
+        let (target, passed) = (self.collection(index).id(), AtomicU32::new(0));
+        let is_due = move |_: &_, _, id| id == target && passed.fetch_add(1, Ordering::SeqCst) == points;
+        let process = Process::start(connect(address), &self.store, self.options(), is_due);
+        let is_done = || {
+            process.feed.wait_until_compared(Duration::ZERO).unwrap()
+                && process.feed.status().unwrap().iter().all(|entry| has_stopped(entry.state))
+        };
+        wait_until("the process is paused or done", || process.is_paused() || is_done());
+        if process.is_paused() {
+            process.lose_lease("feed");
+            let watch = &mut *self.watch.lock();
+            (watch.paused_in, watch.is_paused) = (Some(target), true);
+            self.paused = Some(process);
+        }
+        self.start_feed();
+    }
+
+    fn resume(&mut self, is_hidden: bool) {
+        let Some(target) = self.watch.lock().paused_in.filter(|_| self.paused.is_some()) else { return };
+        self.feed = None;
+        let before = self.store.table(target);
+        self.paused = None;
+        self.watch.lock().is_paused = false;
+        if is_hidden && !self.history.has_transactions && before.position.is_some() {
+            let mut tables = self.store.back_up();
+            tables.entry(target).or_default().position = before.position;
+            self.store.restore(&tables);
+        }
+        self.start_feed();
+    }
+
+    fn stop_service(&mut self) {
+        self.feed = None;
+        self.paused = None;
+        self.service.take().into_iter().for_each(|service| RUNTIME.block_on(service.shutdown()));
+    }
+
+    /// No row may come back once a running feed has followed its deletion. `deleted` has the collection and the documents of
+    /// one that has just been made.
+    fn check_deletions(&self, deleted: Option<(usize, BTreeSet<String>)>) -> Result<(), String> {
+        let Some(feed) = &self.feed else { return Ok(()) };
+        let listed: BTreeSet<_> = feed.status().unwrap().iter().map(|entry| entry.collection.id()).collect();
+        let erased = &mut self.watch.lock().erased;
+        if let Some((index, documents)) = deleted
+            && let id = self.collection(index).id()
+            && !listed.contains(&id)
+        {
+            erased.entry(id).or_default().extend(documents);
+        }
+        for (&id, erased) in &*erased {
+            let mut stored = documents(&self.store.table(id)).into_values();
+            if let Some(document) = stored.find(|document| erased.contains(document) && !listed.contains(&id))
+            {
+                return Err(format!(
+                    "the deleted record {document} is back in {}",
+                    COLLECTIONS[index_of(id)]
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn append(&self, index: usize, record: OperationRecord) {
@@ -225,24 +319,26 @@ impl<'a> World<'a> {
         let has_source = source_status.log_offsets.end.previous() > source_status.last_deleted;
         let mut watch = self.watch.lock();
         if has_source && source != target && watch.models[target].last_offset == 0 {
-            watch.models[target] = watch.models[source].fork(source_status.purged_records() > 0);
+            watch.models[target] =
+                watch.models[source].fork(&watch.models[target], source_status.purged_records() > 0);
             drop(watch);
             self.collection(source).fork(COLLECTIONS[target], LogOffset(1)).unwrap();
         }
     }
 
-    fn start_feed(&mut self) {
-        self.feed = None;
+    fn options(&self) -> FeedOptions {
         // Only the first comparison starts by itself.
         let never = Duration::from_hours(1);
-        let mut options = FeedOptions::new("feed")
+        let options = FeedOptions::new("feed")
             .max_batch_records(self.history.batch_records)
             .keep_lost_records(self.history.keeps_lost_records)
             .comparison_intervals(never, never);
-        if self.history.has_dead_letters {
-            options = options.dead_letters("letters");
-        }
-        let feed = self.ingest.feed(Arc::clone(&self.store), options).unwrap();
+        if self.history.has_dead_letters { options.dead_letters("letters") } else { options }
+    }
+
+    fn start_feed(&mut self) {
+        self.feed = None;
+        let feed = self.ingest.feed(Arc::clone(&self.store), self.options()).unwrap();
         while !feed.wait_until_compared(Duration::from_millis(1)).unwrap_or(true) {}
         self.feed = Some(feed);
     }
@@ -250,6 +346,7 @@ impl<'a> World<'a> {
     fn switch_log(&mut self, next: Option<(MemoryStorage, Models)>) {
         let Some((storage, models)) = next else { return };
         let was_running = self.feed.take().is_some();
+        self.stop_service();
         self.ingest.close().unwrap();
         self.ingest = open(&storage);
         self.watch.lock().has_log_fault = true;
@@ -276,11 +373,15 @@ impl<'a> World<'a> {
             let is_deleted =
                 self.deleted_since_restore.contains(&collection.id()) && !self.watch.lock().was_restored;
             self.watch.lock().is_rebuilding = choice == Event::Rebuild && !is_purged;
+            if choice == Event::Rebuild {
+                self.watch.lock().erased.remove(&collection.id());
+            }
             let result =
                 if choice == Event::Keep { feed.keep([&collection]) } else { feed.rebuild([&collection]) };
             self.watch.lock().is_rebuilding = false;
             let must_refuse = if choice == Event::Keep { is_deleted } else { is_purged };
-            let may_refuse = must_refuse || choice == Event::Keep && status.last_deleted > LogOffset(0);
+            let was_deleted = self.watch.lock().models[index_of(collection.id())].was_deleted;
+            let may_refuse = must_refuse || choice == Event::Keep && was_deleted;
             let is_interrupted = interruption.is_some() && self.watch.lock().interruption.is_none();
             match result {
                 _ if is_interrupted => break,
@@ -324,9 +425,7 @@ impl<'a> World<'a> {
         while !self.watch.lock().is_killed {
             feed.compare_now().unwrap();
             let listed = feed.status().unwrap();
-            let is_still = listed
-                .iter()
-                .all(|entry| matches!(entry.state, SubscriptionState::Stopped | SubscriptionState::Diverged));
+            let is_still = listed.iter().all(|entry| has_stopped(entry.state));
             // The store may have been restored since that comparison.
             let content = is_still.then(|| (self.store.back_up(), self.watch.lock().interruption.is_some()));
             if is_still && content == settled {
@@ -348,6 +447,9 @@ impl<'a> World<'a> {
     /// Lets the feed run undisturbed, and checks that each collection is equal to the log or listed for a good reason.
     fn check_end(&mut self) -> Result<(), String> {
         self.watch.lock().interruption = None;
+        if self.paused.is_some() {
+            self.apply(Event::Resume(false))?;
+        }
         if self.feed.is_none() {
             self.apply(Event::StartFeed)?;
         }
@@ -359,8 +461,9 @@ impl<'a> World<'a> {
         for (name, model) in COLLECTIONS.into_iter().zip(&watch.models) {
             let id = StreamId::named(name);
             let is_purged = self.ingest.collection(id).stats().unwrap().purged_records() > 0;
-            let may_lack_purged =
-                is_purged && (model.was_born_purged || watch.was_restored || watch.has_log_fault);
+            let was_overtaken = watch.paused_in == Some(id) && !self.history.has_transactions;
+            let may_lack_purged = is_purged
+                && (model.was_born_purged || watch.was_restored || watch.has_log_fault || was_overtaken);
             let stored = documents(&self.store.table(id));
             let is_right = match states.get(&id) {
                 None => !diverged.contains(&id) && (stored == model.rows || model.is_kept),
@@ -376,6 +479,10 @@ impl<'a> World<'a> {
         }
         Ok(())
     }
+}
+
+fn has_stopped(state: SubscriptionState) -> bool {
+    matches!(state, SubscriptionState::Stopped | SubscriptionState::Diverged)
 }
 
 fn open(storage: &MemoryStorage) -> Ingest {

@@ -23,6 +23,11 @@ pub(super) enum Event {
     StopFeed,
     /// Makes something happen once the store has passed this many more points of its work on a collection.
     Interrupt(usize, u32, Interruption),
+    /// Upserts a row, and leaves it to another process, which is paused after this many points of its work on the collection. It
+    /// loses the lease to a new feed.
+    Pause(usize, char, u32),
+    /// Lets the paused process finish its call, and end. With `true`, a busy successor then overwrites the position.
+    Resume(bool),
     BackUpStore,
     /// Restores the store's backup, or empties the store if there is none.
     RestoreStore,
@@ -116,6 +121,11 @@ impl History {
                 );
             }
             events.insert(rng.usize(..=at), backup);
+        }
+        if rng.u8(..3) == 0 {
+            let at = rng.usize(..=events.len());
+            events.insert(rng.usize(at..=events.len().min(at + 5)), Event::Resume(rng.bool()));
+            events.insert(at, Event::Pause(collection(&mut rng), rng.char('x'..='z'), rng.u32(..14)));
         }
         if rng.u8(..4) > 0 {
             events.insert(0, Event::StartFeed);

@@ -1,18 +1,17 @@
-//! Tests of the feed on a local log. The checker covers its rule, and these cover what surrounds that.
-
-mod checker;
+//! Tests of the feed on a local log. The service's `feed_checker` covers its rule, and these cover what surrounds that.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::fmt::Debug;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::time::Duration;
 
 use stratalog::ingest::{
-    Changes, Feed, FeedOptions, Ingest, IngestOptions, OperationRecord, Row, Store, StoreResult,
-    StoredCollection,
+    Changes, CollectionProgress, Feed, FeedOptions, Ingest, IngestOptions, OperationRecord, Row, Store,
+    StoreResult, StoredCollection,
 };
 use stratalog::storage::MemoryStorage;
-use stratalog::{Error, LogOffset, SeqId, StreamId, StreamName, SubscriptionState};
+use stratalog::{Error, LogOffset, PermanentError, SeqId, StreamId, StreamName, SubscriptionState};
 use testkit::store::{MemoryStore, Point, Tables};
 use testkit::{TIMEOUT, wait_until};
 
@@ -50,7 +49,7 @@ fn ids(collections: Vec<StreamName>) -> Vec<StreamId> {
 #[test]
 fn diverged_collection_stays_unchanged_until_it_is_resolved() {
     let (ingest, store) = store_ahead_of_log();
-    let before = store.back_up();
+    let before = store.collections();
     let feed = settled(&ingest, &store, "c");
     assert_eq!(
         Vec::from_iter(feed.status().unwrap().iter().map(|entry| entry.state)),
@@ -63,7 +62,7 @@ fn diverged_collection_stays_unchanged_until_it_is_resolved() {
         let error = feed.wait_for("old", seq_id, TIMEOUT).unwrap_err().to_string();
         assert!(error.contains("collection 'old' has diverged") && error.contains("keep"), "{error}");
     }
-    assert_eq!(store.back_up(), before);
+    assert_eq!(store.collections(), before);
     feed.wait_for("other", append(&ingest, "other", "g"), TIMEOUT).unwrap();
 
     assert_eq!((feed.keep(["old", "other"]).unwrap(), feed.rebuild(["new", "other"]).unwrap()), (1, 1));
@@ -86,44 +85,215 @@ fn only_a_lost_tail_is_kept_without_asking() {
     assert_eq!((feed.diverged().unwrap().len(), store.ids("old")), (2, "abcd".to_owned()));
 }
 
+/// Returns a log that is a backup of `ingest` as it is now.
+fn restored(ingest: &Ingest) -> Ingest {
+    let backup = MemoryStorage::with_system_clock();
+    ingest.log().unwrap().snapshot_to(&backup).unwrap();
+    IngestOptions::new().open_storage(Arc::new(backup)).unwrap()
+}
+
+#[track_caller]
+fn assert_invalid<T: Debug>(result: Result<T, Error>, expected: &str) {
+    assert!(matches!(&result, Err(Error::Invalid(message)) if message.contains(expected)), "{result:?}");
+}
+
+#[track_caller]
+fn assert_not_kept(feed: &Feed, collection: &str) {
+    let result = feed.keep(feed.diverged().unwrap()).map_err(|error| *error.downcast().unwrap());
+    assert_invalid(result, "would cancel a deletion");
+    assert_eq!(ids(feed.diverged().unwrap()), [StreamId::named(collection)]);
+}
+
 #[test]
 fn keep_does_not_cancel_a_deletion() {
-    for successor in ["", "x"] {
-        let (ingest, store) = store_ahead_of_log();
-        let feed = settled(&ingest, &store, "c");
-        ingest.delete_log("old").unwrap();
-        successor.chars().for_each(|id| _ = append(&ingest, "old", &id.to_string()));
+    for (deleted, other, kept) in [("old", "new", "e"), ("new", "old", "abcd")] {
+        for (successor, is_running) in [("", true), ("x", true), ("", false), ("x", false)] {
+            let (ingest, store) = store_ahead_of_log();
+            let feed = is_running.then(|| settled(&ingest, &store, "c"));
+            ingest.delete_log(deleted).unwrap();
+            successor.chars().for_each(|id| _ = append(&ingest, deleted, &id.to_string()));
 
-        let error = feed.keep(["old", "new"]).unwrap_err();
-        assert!(
-            matches!(error.downcast_ref(), Some(Error::Invalid(message)) if message.contains("rebuild")),
-            "{error}"
-        );
-        assert_eq!(ids(feed.diverged().unwrap()), [StreamId::named("old")]);
-        assert_eq!(feed.rebuild(feed.diverged().unwrap()).unwrap(), 1);
-        feed.wait_for("old", append(&ingest, "old", "y"), TIMEOUT).unwrap();
-        assert_eq!([store.ids("old"), store.ids("new")], [format!("{successor}y"), "e".to_owned()]);
+            let feed = feed.unwrap_or_else(|| settled(&ingest, &store, "c"));
+            assert_not_kept(&feed, deleted);
+            assert_eq!(feed.rebuild(feed.diverged().unwrap()).unwrap(), 1);
+            feed.wait_for(deleted, append(&ingest, deleted, "y"), TIMEOUT).unwrap();
+            assert_eq!([store.ids(deleted), store.ids(other)], [format!("{successor}y"), kept.to_owned()]);
+        }
     }
 }
 
 #[test]
-fn rows_that_are_newer_than_a_waiting_deletion_are_kept_once_it_is_skipped() {
-    for exists in [false, true] {
-        let (ingest, store) = store_ahead_of_log();
-        ingest.delete_log("old").unwrap();
-        let cursor = ingest.collection("old").cursor("c");
-        if exists {
-            let last = append(&ingest, "old", "x");
-            cursor.skip_deletion().unwrap();
-            cursor.advance(last).unwrap();
-        } else {
-            cursor.remove().unwrap();
+fn keep_does_not_cancel_a_deletion_that_no_cursor_waits_for() {
+    for is_deleted_before in [false, true] {
+        let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+        append(&ingest, "a", "x");
+        if is_deleted_before {
+            drop(settled(&ingest, &store, "c"));
+            ingest.delete_log("a").unwrap();
+            drop(settled(&ingest, &store, "c"));
         }
-        let feed = settled(&ingest, &store, "c");
-        assert_eq!(feed.keep(["old"]).unwrap(), 1);
-        feed.wait_for("old", append(&ingest, "old", "y"), TIMEOUT).unwrap();
-        assert_eq!(store.ids("old"), if exists { "abcdxy" } else { "abcdy" });
+        let older = restored(&ingest);
+        append(&ingest, "a", "y");
+        drop(settled(&ingest, &store, "c"));
+
+        older.delete_log("a").unwrap();
+        let feed = settled(&older, &store, "c");
+        assert_not_kept(&feed, "a");
+        assert_eq!((feed.rebuild(["a"]).unwrap(), store.ids("a")), (1, String::new()));
+        drop(feed);
+        assert_eq!(
+            (settled(&ingest, &store, "c").diverged().unwrap().len(), store.ids("a")),
+            (1, String::new())
+        );
     }
+}
+
+#[test]
+fn rows_that_are_newer_than_a_deletion_are_kept_once_it_is_passed() {
+    for (collection, expected) in [("old", "abcdxy"), ("new", "exy")] {
+        let (ingest, store) = store_ahead_of_log();
+        ingest.delete_log(collection).unwrap();
+        let last = append(&ingest, collection, "x");
+        let cursor = ingest.collection(collection).cursor("c");
+        cursor.skip_deletion().unwrap();
+        cursor.advance(last).unwrap();
+        let feed = settled(&ingest, &store, "c");
+        assert_eq!(feed.keep([collection]).unwrap(), 1);
+        feed.wait_for(collection, append(&ingest, collection, "y"), TIMEOUT).unwrap();
+        assert_eq!(store.ids(collection), expected);
+    }
+}
+
+/// Returns a log with the records "xy" in `a`, and a store in which `a` was deleted afterwards, and has then received `successor`.
+fn log_that_has_lost_a_deletion(is_consumed: bool, successor: &str) -> (Ingest, Arc<MemoryStore>) {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    drop(settled(&ingest, &store, "c"));
+    append(&ingest, "a", "xy");
+    drop(is_consumed.then(|| settled(&ingest, &store, "c")));
+    let older = restored(&ingest);
+    append(&ingest, "a", "z");
+    ingest.delete_log("a").unwrap();
+    successor.chars().for_each(|id| _ = append(&ingest, "a", &id.to_string()));
+    drop(settled(&ingest, &store, "c"));
+    (older, store)
+}
+
+#[test]
+fn lost_deletion_is_listed_and_kept() {
+    for (is_consumed, successor) in [(true, ""), (false, ""), (true, "s"), (false, "s")] {
+        let (ingest, store) = log_that_has_lost_a_deletion(is_consumed, successor);
+        let last = append(&ingest, "a", "n");
+        let feed = settled(&ingest, &store, FeedOptions::new("c").keep_lost_records(true));
+        let [entry] = &feed.status().unwrap()[..] else { panic!("expected one collection") };
+        assert_eq!((entry.state, store.ids("a")), (SubscriptionState::Diverged, successor.to_owned()));
+
+        assert_eq!(feed.keep(feed.diverged().unwrap()).unwrap(), 1);
+        feed.wait_for("a", last, TIMEOUT).unwrap();
+        assert_eq!(store.ids("a"), format!("n{successor}"));
+    }
+}
+
+#[test]
+fn lost_deletion_is_repeated_or_given_up() {
+    let (ingest, store) = log_that_has_lost_a_deletion(true, "");
+    let feed = settled(&ingest, &store, "c");
+    assert_invalid(feed.wait_for("a", SeqId(0), TIMEOUT), "Delete it again");
+    ingest.delete_log("a").unwrap();
+    feed.wait_for("a", append(&ingest, "a", "n"), TIMEOUT).unwrap();
+    assert_eq!(store.ids("a"), "n");
+
+    let (ingest, store) = log_that_has_lost_a_deletion(true, "");
+    let feed = settled(&ingest, &store, "c");
+    assert_eq!(feed.rebuild(["a"]).unwrap(), 1);
+    feed.wait_for("a", append(&ingest, "a", "n"), TIMEOUT).unwrap();
+    assert_eq!(store.ids("a"), "nxy");
+}
+
+#[test]
+fn deleted_collection_that_the_log_has_lost_whole_can_be_created_again() {
+    let (_, store) = log_that_has_lost_a_deletion(true, "");
+    let ingest = Ingest::ephemeral().unwrap();
+    let feed = settled(&ingest, &store, "c");
+    assert_eq!(feed.status().unwrap(), []);
+    feed.wait_for("a", append(&ingest, "a", "nopq"), TIMEOUT).unwrap();
+    assert_eq!(store.ids("a"), "nopq");
+}
+
+#[test]
+fn second_cursor_is_refused_until_the_first_is_retired() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(false));
+    let first = settled(&ingest, &store, "first");
+    first.wait_for("a", append(&ingest, "a", "x"), TIMEOUT).unwrap();
+    let second = ingest.feed(Arc::clone(&store), "second").unwrap();
+    assert_invalid(second.join(TIMEOUT), "cursor \"first\" feeds it");
+    assert_invalid(second.wait_for("a", SeqId(0), TIMEOUT), "retire \"first\"");
+    first.wait_for("a", append(&ingest, "a", "y"), TIMEOUT).unwrap();
+
+    drop(first);
+    let last = append(&ingest, "a", "z");
+    assert_invalid(ingest.feed(Arc::clone(&store), "second").unwrap().join(TIMEOUT), "feeds it");
+    assert_eq!(store.ids("a"), "xy");
+    ingest.retire_cursor("first").unwrap();
+    settled(&ingest, &store, "second").wait_for("a", last, TIMEOUT).unwrap();
+    assert_eq!(store.ids("a"), "xyz");
+}
+
+#[test]
+fn one_of_two_cursors_that_label_a_store_at_once_is_refused() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(false));
+    let (both_have_read, writes) = (Barrier::new(2), AtomicU32::new(0));
+    store.set_hook(move |_, point, _| {
+        if point == Point::Write && writes.fetch_add(1, Ordering::SeqCst) < 2 {
+            both_have_read.wait();
+        }
+        Ok(())
+    });
+    let mut feeds = Vec::from(["first", "second"].map(|name| ingest.feed(Arc::clone(&store), name).unwrap()));
+    wait_until("a feed is refused", || feeds.iter().any(|feed| feed.status().is_err()));
+    feeds.retain(|feed| feed.status().is_ok());
+    feeds[0].wait_for("a", append(&ingest, "a", "x"), TIMEOUT).unwrap();
+}
+
+#[test]
+fn copy_of_a_store_gets_a_cursor_of_its_own() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    let first = settled(&ingest, &store, FeedOptions::new("first").purge(true));
+    first.wait_for("a", append(&ingest, "a", "x"), TIMEOUT).unwrap();
+    let copy = MemoryStore::new(true);
+    copy.restore(&store.back_up());
+    let second = settled(&ingest, &copy, "second");
+    let last = append(&ingest, "a", "y");
+    [first, second].iter().for_each(|feed| feed.wait_for("a", last, TIMEOUT).unwrap());
+    assert_eq!([store.ids("a"), copy.ids("a")], ["xy"; 2]);
+}
+
+#[test]
+fn store_that_refuses_its_label_makes_no_dead_letter() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    store.set_hook(
+        |_, _, id| if id == StreamId::ALL { Err(PermanentError::new("unknown").into()) } else { Ok(()) },
+    );
+    let last = append(&ingest, "a", "x");
+    let feed = ingest.feed(Arc::clone(&store), FeedOptions::new("c").dead_letters("letters")).unwrap();
+    let is_retried = |entry: &CollectionProgress| entry.state == SubscriptionState::Retrying;
+    wait_until("both fail", || feed.status().unwrap().into_iter().filter(is_retried).count() == 2);
+    store.set_hook(|_, _, _| Ok(()));
+    feed.wait_for("a", last, TIMEOUT).unwrap();
+    assert_eq!((feed.dead_letters(), store.ids("a")), (0, "x".to_owned()));
+}
+
+#[test]
+fn deletion_of_the_dead_letters_waits_for_their_reviewer() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    for _ in 0..2 {
+        ingest.delete_log("letters").unwrap();
+        let feed = settled(&ingest, &store, FeedOptions::new("c").dead_letters("letters"));
+        feed.wait_for("a", append(&ingest, "a", ":"), TIMEOUT).unwrap();
+    }
+    let review = ingest.collection("letters").cursor("review");
+    assert!(matches!(review.open(), Err(Error::Deleted { .. })));
+    review.skip_deletion().unwrap();
+    assert_eq!(review.read().unwrap().count(), 1);
 }
 
 #[test]
@@ -144,13 +314,13 @@ fn comparison_that_fails_is_listed() {
 fn rebuild_erases_nothing_if_one_collection_is_purged() {
     let (ingest, store) = store_ahead_of_log();
     ingest.purge_log("old").unwrap();
-    let before = store.back_up();
+    let before = store.collections();
     let error = settled(&ingest, &store, "c").rebuild(["new", "old"]).unwrap_err();
     assert!(
         matches!(error.downcast_ref(), Some(Error::Invalid(message)) if message.contains("'old'")),
         "{error}"
     );
-    assert_eq!(store.back_up(), before);
+    assert_eq!(store.collections(), before);
 }
 
 #[test]

@@ -18,6 +18,8 @@ pub(super) struct Model {
     pub(super) last_offset: u64,
     /// The last log offset that a deletion has removed.
     pub(super) last_deleted: u64,
+    /// Whether the collection has been deleted, even while it had no records.
+    pub(super) was_deleted: bool,
     pub(super) has_bad_record: bool,
     /// Whether the collection is a fork whose source had purged records, so that no store can get them.
     pub(super) was_born_purged: bool,
@@ -30,14 +32,24 @@ impl Model {
         self.documents.insert(document);
     }
 
-    pub(super) fn delete(&mut self) {
+    /// Returns the documents that this removes.
+    pub(super) fn delete(&mut self) -> BTreeSet<String> {
         let Model { mut deleted, documents, last_offset, .. } = std::mem::take(self);
-        deleted.extend(documents);
-        *self = Model { deleted, last_offset, last_deleted: last_offset, ..Model::default() };
+        deleted.extend(documents.iter().cloned());
+        *self =
+            Model { deleted, last_offset, last_deleted: last_offset, was_deleted: true, ..Model::default() };
+        documents
     }
 
-    pub(super) fn fork(&self, is_purged: bool) -> Model {
-        Model { deleted: BTreeSet::new(), was_born_purged: is_purged, is_kept: false, ..self.clone() }
+    pub(super) fn fork(&self, target: &Model, is_purged: bool) -> Model {
+        let was_deleted = self.was_deleted || target.was_deleted;
+        Model {
+            deleted: BTreeSet::new(),
+            was_deleted,
+            was_born_purged: is_purged,
+            is_kept: false,
+            ..self.clone()
+        }
     }
 
     pub(super) fn keep(&mut self, documents: impl IntoIterator<Item = String>) {
