@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use stratalog::ingest::Ingest;
-use stratalog::internal::CHROMA_RETENTION_CURSOR;
+use stratalog::internal::{CHROMA_RETENTION_CURSOR, Save, Saved};
 use stratalog::{Cursor, Retention, SeqId, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
@@ -150,14 +150,20 @@ fn purge_all_consumed(log: &Ingest) -> Result<u64, CliError> {
         let offset = slowest.entry(cursor.stream).or_insert(cursor.log_offset);
         *offset = cursor.log_offset.min(*offset);
     }
+    let mut consumed = log.collections()?;
+    consumed.retain(|entry| {
+        slowest.get(&entry.id).is_some_and(|offset| *offset >= entry.status.log_offsets.start)
+    });
+    let saves: Vec<_> =
+        consumed.iter().map(|entry| Save { stream: entry.id, advance: None, purge: true }).collect();
     let mut records = 0;
-    for entry in log.collections()? {
-        let first = entry.status.log_offsets.start;
-        if slowest.get(&entry.id).is_some_and(|offset| *offset >= first)
-            && let Some(point) = log.purge_log(entry.id)?
-        {
-            records += point.log_offset.next().0.saturating_sub(first.0);
-        }
+    for (entry, saved) in consumed.iter().zip(log.admin().save_many(&saves, false)?) {
+        let purged = match saved {
+            Saved::Done(report) => report.purged?,
+            Saved::Refused(error) => return Err(error.into()),
+            Saved::Locked => log.purge_log(entry.id)?.map(|point| point.log_offset).unwrap_or_default(),
+        };
+        records += purged.next().0.saturating_sub(entry.status.log_offsets.start.0);
     }
     Ok(records)
 }

@@ -13,6 +13,16 @@ fn zstd(text: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+fn new_collections_share_their_syncs() {
+    let tmp = TestDir::new();
+    let input: String = (0..1000).map(|n| line(n, Some(&format!("tenant-{n}")))).collect();
+    let (file, dir) = (tmp.file("tenants.jsonl", input.as_bytes()), tmp.arg("log"));
+    let summary = run(&format!("ingest {file} --dir {dir} --json")).json();
+    assert!(summary["syncs"].as_u64().unwrap() < 1000, "{summary}");
+    assert_eq!(ids(&run(&format!("cat --dir {dir} --collection tenant-999")).success()), ["r999"]);
+}
+
+#[test]
 fn cat_output_round_trips() {
     let tmp = TestDir::new();
     let a = tmp.arg("a");

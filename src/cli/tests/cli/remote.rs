@@ -31,6 +31,7 @@ macro_rules! on_service {
 
 on_service!(
     commands_work,
+    many_collections_are_read_in_order_and_purged,
     oldest_backlog_comes_first,
     followers_see_new_records,
     rollback_stops_a_subscriber,
@@ -86,6 +87,21 @@ fn same_commands_work_on_directory() {
 #[test]
 fn oldest_backlog_comes_first_in_directory() {
     oldest_backlog_comes_first(&TestDir::new().arg("log"));
+}
+
+/// There are more collections than one request can have.
+fn many_collections_are_read_in_order_and_purged(log: &str) {
+    let input: String = (0..900).map(|n| line(n, Some(&format!("tenant-{}", n * n % 151)))).collect();
+    let others: String = (900..1050).map(|n| line(n, Some(&format!("tenant-{}", n % 150)))).collect();
+    run_with(&format!("ingest --log {log}"), (input + &others).as_bytes()).success();
+    assert_eq!(ids(&run(&format!("cat --log {log}")).success()), numbered_ids(0..1050));
+
+    let ingest = stratalog_client::connect(log).unwrap();
+    for info in ingest.collections().unwrap() {
+        ingest.collection(info.id).cursor("reader").advance(info.status.last_seq_id).unwrap();
+    }
+    assert_eq!(run(&format!("purge --log {log} --consumed --json")).json()["purged_records"], 1050);
+    assert_eq!(run(&format!("cat --log {log}")).text(), "");
 }
 
 fn oldest_backlog_comes_first(log: &str) {

@@ -19,9 +19,7 @@ pub(super) const MAX_RECORD_BYTES: usize = 64 << 20;
 /// Consecutive records of one collection, which commit together.
 #[derive(Debug)]
 pub(super) struct StreamBatch {
-    pub(super) stream: StreamId,
-    /// The name of the collection, unless it was given by ID.
-    pub(super) name: Option<String>,
+    pub(super) collection: StreamName,
     pub(super) batch: Batch,
     pub(super) checksum: RecordsChecksum,
     pub(super) first: Location,
@@ -98,7 +96,7 @@ impl Encoder {
             payload.clear();
             let stream = self.encode_line(line, location, &mut payload)?;
             match batches.last_mut() {
-                Some(current) if current.stream == stream => {
+                Some(current) if current.collection.id() == stream => {
                     current.batch.push(&payload);
                     current.checksum.add(stream, &payload);
                     current.last = location.clone();
@@ -109,8 +107,13 @@ impl Encoder {
                     let batch = Batch::one(&payload);
                     let first = location.clone();
                     let last = location.clone();
-                    let name = self.last.1.name().map(str::to_owned);
-                    batches.push(StreamBatch { stream, name, batch, checksum, first, last });
+                    batches.push(StreamBatch {
+                        collection: self.last.1.clone(),
+                        batch,
+                        checksum,
+                        first,
+                        last,
+                    });
                 }
             }
         }
