@@ -38,22 +38,25 @@ class SQLitePeer:
 
         return SQLite(self.path, **options)
 
-    def connect(self) -> sqlite3.Connection:
+    def connect(self, has_wal: bool = False) -> sqlite3.Connection:
         if self.connection is None:
             connection = sqlite3.connect(self.path, check_same_thread=False)
             self.connection = self.stack.enter_context(closing(connection))
             connection.execute("pragma synchronous = extra")
+            if has_wal:  # A commit then takes one sync.
+                connection.execute("pragma journal_mode = wal")
         return self.connection
 
-    def load(self, tenant: str, records: list[Record]) -> None:
+    def load(self, tenant: str, records: list[Record], has_wal: bool = False) -> None:
         values = [
             (tenant, item["id"], item["embedding"].tobytes(), item["document"], json.dumps(item["metadata"]))
             for item in records
         ]
-        with self.lock, self.connect() as connection:
+        with self.lock, self.connect(has_wal) as connection:
             connection.executemany("replace into items values (?, ?, 1, ?, ?, null, ?, null)", values)
 
-    write = load
+    def write(self, tenant: str, records: list[Record]) -> None:
+        self.load(tenant, records, has_wal=True)
 
     def search(self, tenant: str, query: Any) -> list[str]:
         select = "select id, embedding from items where collection = ? and embedding is not null"

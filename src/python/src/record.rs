@@ -200,11 +200,11 @@ impl LogRecord {
 
 /// Wraps `bytes` in a NumPy array without copying.
 pub(crate) fn numpy<'py>(py: Python<'py>, bytes: Bytes, dtype: &str) -> PyResult<Bound<'py, PyAny>> {
-    let numpy = py.import("numpy")?;
+    static FROM_BUFFER: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     if bytes.is_empty() {
-        return numpy.call_method1("empty", (0, dtype)); // `frombuffer` rejects an empty buffer.
+        return py.import("numpy")?.call_method1("empty", (0, dtype)); // `frombuffer` rejects an empty buffer.
     }
-    numpy.call_method1("frombuffer", (Memory(bytes), dtype))
+    FROM_BUFFER.import(py, "numpy", "frombuffer")?.call1((Memory(bytes), dtype))
 }
 
 /// Parses an `OperationRecord` dict. The operation and encoding may be strings or Chroma's enums.

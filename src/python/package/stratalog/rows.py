@@ -89,18 +89,25 @@ def materialize(records: Iterable[LogRecord], stored: Iterable[Row]) -> Changes:
             )
         position = record.seq_id
 
-        match record.operation, rows.get(record.id):
-            case _, Row() as row if record.seq_id <= row.seq_id:
-                pass
-            case "add" | "upsert", None:
-                rows[record.id] = _update(Row(record.id, record.seq_id, None, None, None, {}), record)
-            case "update" | "upsert", Row() as row:
-                rows[record.id] = _update(row, record)
-            case "delete", Row():
-                del rows[record.id]
+        id, operation = record.id, record.operation
+        if (row := rows.get(id)) is None:
+            if operation in ("add", "upsert"):
+                rows[id] = _insert(id, record)
+        elif position > row.seq_id:
+            if operation in ("update", "upsert"):
+                rows[id] = _update(row, record)
+            elif operation == "delete":
+                del rows[id]
 
     upserts = [rows[id] for id in sorted(rows) if rows[id] is not before.get(id)]
     return Changes(upserts, sorted(before.keys() - rows.keys()))
+
+
+def _insert(id: str, record: LogRecord) -> Row:
+    metadata = record.metadata or {}
+    if None in metadata.values():
+        metadata = {key: value for key, value in metadata.items() if value is not None}
+    return Row(id, record.seq_id, record.embedding, record.document, record.uri, metadata)
 
 
 def _update(row: Row, record: LogRecord) -> Row:

@@ -12,7 +12,8 @@ Each store has a module of its own, so that importing this package loads no data
 test it with ``stratalog.testing.check_store``.
 """
 
-from ._embeddings import Embed, WithEmbeddings
+from ._embeddings import WithEmbeddings
+from ._model import Embed
 from ._protocol import Store, StoredCollection
 from ._vector_store import Distance, Match, VectorStore
 

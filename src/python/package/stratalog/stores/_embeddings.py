@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from inspect import iscoroutinefunction
 from typing import Any, cast
 
-import numpy as np
-import numpy.typing as npt
-
 from .._native import LogRecord
-from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
-from ._arguments import positive_integer, to_vector
+from ._arguments import positive_integer
+from ._model import Embed, Model
 from ._protocol import Store, StoredCollection, check_methods
-
-Embed = Callable[[list[str]], npt.ArrayLike]
-"""A function that returns one vector for each text, as an array of shape ``(len(texts), dimensions)`` or a list."""
 
 
 class WithEmbeddings:
@@ -26,7 +19,8 @@ class WithEmbeddings:
     The argument ``embed`` of the stores in this package has the same effect:
 
     * The producers' embeddings are ignored. The store's ``check`` receives records without them.
-    * ``embed`` is called once for each batch, with the documents that are new or have changed. Several threads may call it.
+    * ``embed`` receives the documents of a batch that are new or have changed. Collections with few of them share a call, of up to
+      32 texts. Four calls run at once, not counting those that have taken over ten seconds.
     * A row whose document is missing or empty has no embedding.
     * If ``embed`` raises an exception, or returns NaN, or vectors of the wrong number or length, the batch is retried
       as in an outage. It may raise ``PermanentError`` for a text that the model can never accept.
@@ -61,49 +55,27 @@ class WithEmbeddings:
             yield EmbeddingCollection(stored, self._model)
 
 
-class Model:
-    """Calls the user's ``embed``, and checks its results."""
-
-    def __init__(self, embed: Embed, dimensions: int) -> None:
-        if not callable(embed) or iscoroutinefunction(embed):
-            raise InvalidArgumentError(
-                f"embed: expected a synchronous function from texts to vectors, found {embed!r:.64}"
-            )
-        self._embed = embed
-        self._dimensions = dimensions
-
-    def embed(self, texts: list[str]) -> npt.NDArray[np.float32]:
-        # These errors are not permanent, or a broken model would turn every record into a dead letter.
-        vectors = np.array(self._embed(texts), np.float32)
-        if vectors.ndim != 2 or len(vectors) != len(texts):
-            raise InvalidArgumentError(
-                f"embed has returned the shape {vectors.shape} for {len(texts)} texts; return one vector for each text"
-            )
-        if not np.isfinite(vectors).all():
-            raise InvalidArgumentError(
-                "embed has returned NaN or infinity; if the model can never embed a text, raise PermanentError instead"
-            )
-        for vector in vectors:
-            to_vector(vector, self._dimensions)
-        return vectors
-
-
 class EmbeddingCollection:
     """An open collection that replaces the embeddings of the rows that it writes."""
 
     def __init__(self, stored: StoredCollection, model: Model) -> None:
         self._stored = stored
         self._model = model
+        self._known: dict[str, Row | None] = {}
+        """The result of each read since the last write."""
 
     def position(self) -> str | None:
         return self._stored.position()
 
     def read(self, ids: list[str], /) -> Iterable[Row]:
-        return self._stored.read(ids)
+        rows = list(self._stored.read(ids))
+        self._known |= dict.fromkeys(ids) | {row.id: row for row in rows if isinstance(row, Row)}
+        return rows
 
     def write(self, changes: Changes, position: str, /) -> None:
         embeddings = self._embeddings({row.id: row.document for row in changes.upserts if row.document})
         upserts = [row._replace(embedding=embeddings.get(row.id)) for row in changes.upserts]
+        self._known.clear()
         return self._stored.write(Changes(upserts, changes.deletes), position)
 
     def erase(self) -> None:
@@ -111,16 +83,16 @@ class EmbeddingCollection:
 
     def _embeddings(self, documents: dict[str, str]) -> dict[str, Any]:
         """Return the embedding of each ID's document, which is the stored one if the document is unchanged."""
-        if not documents:
-            return {}
+        if unknown := [id for id in documents if id not in self._known]:
+            self.read(unknown)
         embeddings = {
-            row.id: row.embedding
-            for row in self._stored.read(list(documents))
-            if row.document == documents[row.id] and row.embedding is not None
+            id: row.embedding
+            for id, document in documents.items()
+            if (row := self._known[id]) is not None and row.document == document and row.embedding is not None
         }
         changed = [id for id in documents if id not in embeddings]
         if changed:
-            embeddings.update(zip(changed, self._model.embed([documents[id] for id in changed])))
+            embeddings.update(zip(changed, self._model.embed_documents([documents[id] for id in changed])))
         return embeddings
 
 

@@ -10,7 +10,7 @@ from ..errors import ConflictError
 from ..rows import Changes, Row
 from ._arguments import to_vector
 from ._combiner import Combiner
-from ._embeddings import Embed
+from ._model import Embed
 from ._vector_store import Distance, VectorStore
 
 _MAX_GROUP_ROWS = 1024

@@ -18,7 +18,8 @@ from .. import _native
 from ..base import StreamName
 from ..errors import InvalidArgumentError, PermanentError, WrongProcessError
 from ._arguments import Vector, positive_integer, to_vector
-from ._embeddings import Embed, EmbeddingCollection, Model
+from ._embeddings import EmbeddingCollection
+from ._model import Embed, Model
 from ._protocol import StoredCollection
 
 Distance = Literal["cosine", "l2", "inner_product"]
@@ -56,6 +57,9 @@ class VectorStore(ABC):
     Raises:
         InvalidArgumentError: An argument is invalid, or the table exists and has another shape.
     """
+
+    _prefers_large_batches = False
+    """Whether a commit costs more than thousands of rows do."""
 
     def __init__(self, table: str, dimensions: int, distance: Distance, embed: Embed | None) -> None:
         if not isinstance(table, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", table):

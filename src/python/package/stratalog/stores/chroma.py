@@ -22,7 +22,7 @@ import numpy as np
 from ..errors import InvalidArgumentError, PermanentError, RepairError
 from ..rows import Changes, Row
 from ._arguments import Vector, to_vector
-from ._embeddings import Embed
+from ._model import Embed
 from ._vector_store import Distance, Match, VectorStore, needs_extra, to_json
 
 with needs_extra("chroma-store"):

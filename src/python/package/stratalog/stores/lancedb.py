@@ -20,9 +20,9 @@ import numpy as np
 from ..errors import InvalidArgumentError, RepairError
 from ..rows import Row
 from ._arguments import Vector
-from ._embeddings import Embed
 from ._grouped import Block, GroupedStore, still_valid
 from ._local_files import create_private_directory, sync_file_system
+from ._model import Embed
 from ._vector_store import Distance, Match, needs_extra, row_key, to_json
 
 with needs_extra("lancedb"):
@@ -64,6 +64,8 @@ class LanceDB(GroupedStore):
 
     ``VectorStore`` describes the other arguments.
     """
+
+    _prefers_large_batches = True
 
     def __init__(
         self,

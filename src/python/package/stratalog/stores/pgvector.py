@@ -18,8 +18,8 @@ from .._native import LogRecord
 from ..errors import InvalidArgumentError, PermanentError
 from ..rows import Row
 from ._arguments import Vector
-from ._embeddings import Embed
 from ._grouped import Block, GroupedStore, still_valid
+from ._model import Embed
 from ._postgres_pool import Pool
 from ._vector_store import Distance, Match, check_standard_json, needs_extra, to_json
 

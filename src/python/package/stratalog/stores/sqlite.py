@@ -15,8 +15,8 @@ import numpy.typing as npt
 from ..errors import InvalidArgumentError
 from ..rows import Row
 from ._arguments import Vector
-from ._embeddings import Embed
 from ._grouped import Block, GroupedStore, still_valid
+from ._model import Embed
 from ._sqlite_file import connect
 from ._vector_store import Distance, Match, to_json
 
@@ -54,6 +54,8 @@ class SQLite(GroupedStore):
 
     ``VectorStore`` describes the other arguments.
     """
+
+    _prefers_large_batches = True
 
     def __init__(
         self,
