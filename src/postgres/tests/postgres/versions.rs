@@ -74,6 +74,7 @@ fn feed_of_version_1_is_continued_after_a_purge() {
         // A feed that had not understood the position would have written the older rows too.
         assert_eq!(store.ids(name), "new");
     }
-    wait_until("the deletion is followed", || store.table("gone") == Table::default());
+    wait_until("the deletion is followed", || feed.status().unwrap().is_empty());
+    assert!(store.table("gone").position.is_some_and(|mark| mark.starts_with("v3:")));
     assert_eq!(feed.diverged().unwrap(), []);
 }

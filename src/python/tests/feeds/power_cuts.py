@@ -21,7 +21,7 @@ from .pipeline import TENANTS, ChromaServer, Pipeline, embedding
 
 AFTER_FLUSHING_THE_JOURNAL = 1
 """New files then keep their names, but not their contents."""
-CUTS = int(os.environ.get("CUTS", 2))
+CUTS = int(os.environ.get("CUTS", "2"))
 
 
 class Machine:
@@ -76,10 +76,13 @@ class Machine:
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        wait_until(lambda: not subprocess.run(["umount", self.volume], capture_output=True).returncode)
+        wait_until(
+            lambda: not subprocess.run(["umount", self.volume], check=False, capture_output=True).returncode
+        )
         self.mount()
         if self.pipeline.kind == "pgvector":
-            (Path(self.node).parent / "node1/data/postmaster.pid").unlink(missing_ok=True)
+            # The server refuses to start while its predecessor's process ID exists.
+            wait_until(lambda: not any(process.is_running() for process in processes[1:]))
             subprocess.run([self.node, "start", "1"], check=True)
         elif self.pipeline.chroma:
             self.pipeline.chroma.process.wait()

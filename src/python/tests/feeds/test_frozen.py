@@ -8,6 +8,7 @@ import subprocess
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import pytest
 import stratalog
 
 from ..conftest import TIMEOUT, wait_until
@@ -140,3 +141,14 @@ def test_store_with_the_old_form_of_positions_is_continued(pipeline):
     }
     fields = ["embedding", "document", "uri", "metadata"]
     assert {key: {field: row[field] for field in fields} for key, row in rows.items()} == pipeline.model
+
+
+def test_cursors_still_wait_for_their_deletions(tmp_path):
+    shutil.unpack_archive(FROZEN / "a42a4e00/waiting-cursors.tar.xz", tmp_path)
+    with stratalog.Ingest.open(tmp_path / "log") as ingest:
+        for name, ids in [("gone", []), ("reborn", ["new"])]:
+            collection = ingest.collection(name)
+            with pytest.raises(stratalog.errors.DeletedError):
+                list(collection.read("reader"))
+            collection.cursor("reader").skip_deletion()
+            assert [record.id for record in collection.read("reader")] == ids

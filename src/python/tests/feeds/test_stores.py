@@ -126,7 +126,7 @@ class TestEachStore:
         with Ingest.ephemeral() as ingest:
             acme = ingest.collection("acme")
             with ingest.feed(create(), "first") as feed:
-                with pytest.raises(InvalidArgumentError, match='cursor "first" feeds it'):
+                with pytest.raises(InvalidArgumentError, match='belongs to cursor "first"'):
                     ingest.feed(create(), "second")
                 feed.wait_for("acme", acme.append([{"id": "a", "embedding": embedding(1)}])[-1], TIMEOUT)
             ingest.retire_cursor("first")

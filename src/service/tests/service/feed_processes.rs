@@ -34,11 +34,15 @@ fn standby_with_another_store_fails() {
         let last = append(&ingest, OperationRecord::delete("x"));
         holder.wait_for("a", last, TIMEOUT).unwrap();
 
-        let standby = deployment.connect().feed(other, "c").unwrap();
+        let standby = deployment.connect().feed(Arc::clone(&other), "c").unwrap();
         let status = standby.status();
         assert!(is_wrong_store(&status) || !status.unwrap().is_empty());
         assert!(is_wrong_store(&standby.wait_for("a", last, TIMEOUT)));
         assert!(is_wrong_store(&standby.status()) && is_wrong_store(&standby.join(TIMEOUT)));
+        assert_eq!(other.table(StreamId::ALL).position.is_some(), is_copy);
+
+        let script = deployment.connect().feed(other, "c").unwrap();
+        assert!(is_wrong_store(&script.diverged().map_err(|error| *error.downcast().unwrap())));
         holder.wait_for("a", append(&ingest, OperationRecord::upsert("y")), TIMEOUT).unwrap();
     }
 }

@@ -70,6 +70,16 @@ fn lost_tail_is_listed_and_counted_until_a_standby_resolves_it() {
 }
 
 #[test]
+fn new_store_gets_the_mark_of_an_earlier_deletion() {
+    let deployment = Deployment::new(&TestLog::new());
+    let (ingest, store) = (deployment.connect(), MemoryStore::new(true));
+    append(&ingest, "a", "x");
+    ingest.delete_log("a").unwrap();
+    let _feed = ingest.feed(Arc::clone(&store), options()).unwrap();
+    wait_until("the store has a mark", || store.table("a").position.is_some());
+}
+
+#[test]
 fn real_log_ends_the_divergence_when_it_returns() {
     let log = TestLog::new();
     let mut deployment = Deployment::new(&log);

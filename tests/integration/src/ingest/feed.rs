@@ -194,6 +194,26 @@ fn lost_deletion_is_listed_and_kept() {
 }
 
 #[test]
+fn kept_deletion_reaches_other_stores() {
+    let (ingest, store) = log_that_has_lost_a_deletion(true, "");
+    append(&ingest, "a", "ny");
+    assert_eq!(settled(&ingest, &store, "c").keep(["a"]).unwrap(), 1);
+    let other = MemoryStore::new(true);
+    drop([settled(&ingest, &store, "c"), settled(&ingest, &other, "other")]);
+    assert_eq!([store.ids("a"), other.ids("a")], ["ny"; 2]);
+}
+
+#[test]
+fn store_that_is_newer_than_a_deletion_notices_its_loss() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    append(&ingest, "a", "x");
+    let older = restored(&ingest);
+    ingest.delete_log("a").unwrap();
+    drop(settled(&ingest, &store, "c"));
+    assert_eq!((settled(&older, &store, "c").diverged().unwrap().len(), store.ids("a")), (1, String::new()));
+}
+
+#[test]
 fn lost_deletion_is_repeated_or_given_up() {
     let (ingest, store) = log_that_has_lost_a_deletion(true, "");
     let feed = settled(&ingest, &store, "c");
@@ -225,13 +245,14 @@ fn second_cursor_is_refused_until_the_first_is_retired() {
     let first = settled(&ingest, &store, "first");
     first.wait_for("a", append(&ingest, "a", "x"), TIMEOUT).unwrap();
     let second = ingest.feed(Arc::clone(&store), "second").unwrap();
-    assert_invalid(second.join(TIMEOUT), "cursor \"first\" feeds it");
+    assert_invalid(second.join(TIMEOUT), "belongs to cursor \"first\"");
+    assert_eq!(ingest.collection(StreamId::ALL).cursor("second").get().unwrap(), None);
     assert_invalid(second.wait_for("a", SeqId(0), TIMEOUT), "retire \"first\"");
     first.wait_for("a", append(&ingest, "a", "y"), TIMEOUT).unwrap();
 
     drop(first);
     let last = append(&ingest, "a", "z");
-    assert_invalid(ingest.feed(Arc::clone(&store), "second").unwrap().join(TIMEOUT), "feeds it");
+    assert_invalid(ingest.feed(Arc::clone(&store), "second").unwrap().join(TIMEOUT), "belongs to");
     assert_eq!(store.ids("a"), "xy");
     ingest.retire_cursor("first").unwrap();
     settled(&ingest, &store, "second").wait_for("a", last, TIMEOUT).unwrap();
@@ -294,6 +315,44 @@ fn deletion_of_the_dead_letters_waits_for_their_reviewer() {
     assert!(matches!(review.open(), Err(Error::Deleted { .. })));
     review.skip_deletion().unwrap();
     assert_eq!(review.read().unwrap().count(), 1);
+}
+
+#[test]
+fn batch_that_always_times_out_is_split() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(false));
+    let last = append(&ingest, "a", "abcdefghij");
+    store.set_hook(|store, point, id| {
+        let mut tables = store.back_up();
+        let table = tables.entry(id).or_default();
+        let complete =
+            table.position.as_ref().and_then(|text| text.split(':').next()?.parse().ok()).unwrap_or(0);
+        if point == Point::Midway && table.rows.len() > complete + 3 {
+            table.rows = std::mem::take(&mut table.rows).into_iter().take(complete).collect();
+            store.restore(&tables);
+            std::thread::sleep(Duration::from_millis(200));
+            return Err("the write has timed out".into());
+        }
+        Ok(())
+    });
+    ingest.feed(Arc::clone(&store), "c").unwrap().wait_for("a", last, TIMEOUT).unwrap();
+    assert_eq!(store.ids("a"), "abcdefghij");
+}
+
+#[test]
+fn parts_grow_again_after_timeouts() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    let last = append(&ingest, "a", &"x".repeat(64));
+    let reads = Arc::new(AtomicU32::new(0));
+    let shared = Arc::clone(&reads);
+    store.set_hook(move |_, point, _| {
+        if point == Point::Read && shared.fetch_add(1, Ordering::SeqCst) < 5 {
+            std::thread::sleep(Duration::from_millis(200));
+            return Err("the read has timed out".into());
+        }
+        Ok(())
+    });
+    ingest.feed(store, "c").unwrap().wait_for("a", last, TIMEOUT).unwrap();
+    assert_eq!(reads.load(Ordering::SeqCst), 5 + [2, 2, 4, 4, 8, 8, 16, 16, 4].len() as u32);
 }
 
 #[test]

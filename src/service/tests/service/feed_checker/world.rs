@@ -70,8 +70,8 @@ struct Watch {
     was_half_written: bool,
     has_erased_lost_fork: bool,
     has_log_fault: bool,
-    /// The collection to which a paused process is writing, or has written.
-    paused_in: Option<StreamId>,
+    /// The collection in which a process has been paused, and its last deleted log offset then, if the store has no transactions.
+    overtaken: Option<(StreamId, u64)>,
     /// The documents of each collection whose deletion the store has followed, in any history.
     erased: BTreeMap<StreamId, BTreeSet<String>>,
     violation: Option<String>,
@@ -90,7 +90,11 @@ impl Watch {
             self.was_half_written |= point == Point::Midway;
             return Err("the feed has been killed".into());
         }
-        if point == Point::Erase && !self.is_rebuilding {
+        // Rows of a deleted collection can have come back among its successor's, which are then erased and delivered again.
+        let is_repair = self.overtaken.is_some_and(|(target, last_deleted)| {
+            target == id && self.models[index_of(id)].last_deleted != last_deleted
+        });
+        if point == Point::Erase && !self.is_rebuilding && !is_repair {
             self.check_erasure(&store.table(id), id);
         }
         Ok(())
@@ -258,23 +262,28 @@ impl<'a> World<'a> {
         if process.is_paused() {
             process.lose_lease("feed");
             let watch = &mut *self.watch.lock();
-            (watch.paused_in, watch.is_paused) = (Some(target), true);
+            watch.is_paused = true;
+            watch.overtaken =
+                (!self.history.has_transactions).then_some((target, watch.models[index].last_deleted));
             self.paused = Some(process);
         }
         self.start_feed();
     }
 
     fn resume(&mut self, is_hidden: bool) {
-        let Some(target) = self.watch.lock().paused_in.filter(|_| self.paused.is_some()) else { return };
+        let Some(process) = self.paused.take() else { return };
         self.feed = None;
-        let before = self.store.table(target);
-        self.paused = None;
-        self.watch.lock().is_paused = false;
-        if is_hidden && !self.history.has_transactions && before.position.is_some() {
+        let before = self.store.back_up();
+        drop(process);
+        let overtaken = self.watch.lock().overtaken;
+        if let Some((target, _)) = overtaken.filter(|_| is_hidden)
+            && let Some(position) = before.get(&target).and_then(|table| table.position.clone())
+        {
             let mut tables = self.store.back_up();
-            tables.entry(target).or_default().position = before.position;
+            tables.entry(target).or_default().position = Some(position);
             self.store.restore(&tables);
         }
+        self.watch.lock().is_paused = false;
         self.start_feed();
     }
 
@@ -351,6 +360,11 @@ impl<'a> World<'a> {
         self.ingest = open(&storage);
         self.watch.lock().has_log_fault = true;
         let models = std::mem::replace(&mut self.watch.lock().models, models);
+        // If a log without the deletion has had records, the store may have their position. It then diverges, and `keep` delivers all.
+        self.watch.lock().erased.retain(|id, erased| {
+            let model = &models[index_of(*id)];
+            model.last_offset == 0 || erased.is_subset(&model.deleted)
+        });
         self.displaced_log = Some((std::mem::replace(&mut self.storage, storage), models));
         self.deleted_since_restore.clear();
         if was_running {
@@ -401,7 +415,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Accounts for the records that `keep` has appended. `is_allowed` says whether the feed may have kept a collection.
+    /// Accounts for the anchors and deletes that `keep` has appended. `is_allowed` says whether the feed may have kept a collection.
     fn note_keeps(&self, is_allowed: impl Fn(&Model) -> bool) -> Result<(), String> {
         for (index, name) in COLLECTIONS.into_iter().enumerate() {
             let last_offset = self.collection(index).next_log_offset().unwrap().previous().0;
@@ -409,6 +423,11 @@ impl<'a> World<'a> {
             if last_offset > model.last_offset {
                 if !is_allowed(model) {
                     return Err(format!("{name} was kept without consent"));
+                }
+                let collection = self.collection(index);
+                let first = LogOffset(model.last_offset + 1).max(collection.log_offsets().unwrap().start);
+                for entry in collection.read_offsets(first..).unwrap() {
+                    model.rows.remove(entry.unwrap().record.id());
                 }
                 model.last_offset = last_offset;
                 model.keep(documents(&self.store.table(name)).into_values());
@@ -461,7 +480,7 @@ impl<'a> World<'a> {
         for (name, model) in COLLECTIONS.into_iter().zip(&watch.models) {
             let id = StreamId::named(name);
             let is_purged = self.ingest.collection(id).stats().unwrap().purged_records() > 0;
-            let was_overtaken = watch.paused_in == Some(id) && !self.history.has_transactions;
+            let was_overtaken = watch.overtaken.is_some_and(|(target, _)| target == id);
             let may_lack_purged = is_purged
                 && (model.was_born_purged || watch.was_restored || watch.has_log_fault || was_overtaken);
             let stored = documents(&self.store.table(id));

@@ -371,10 +371,8 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("conditional deletion"))
     }
 
-    /// Returns the next log offset of each deleted collection. Unsupported by default.
-    fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>> {
-        Err(self.info().unsupported("listing tombstones"))
-    }
+    /// Returns the next log offset of each deleted collection.
+    fn tombstones(&self) -> Result<BTreeMap<StreamId, LogOffset>>;
 
     /// Makes the writes of every process fail, or lets them succeed again, and returns the previous setting. No
     /// write commits after the log has been marked. Unsupported by default.

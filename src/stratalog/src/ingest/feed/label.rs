@@ -17,14 +17,16 @@ use crate::sync::{Instant, Mutex, thread};
 use crate::{Error, Result, StreamId};
 
 const PREFIX: &str = "v3:label:";
-/// How long a feed whose store has the label of another cursor waits to learn that the store is only a copy.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a new label, where the process that would write it may be gone.
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What this process knows of its store's label.
 #[derive(Default)]
 pub(super) struct Label {
     /// Whether the label has been found to name the feed's cursor. The lock is held while a thread finds that out.
     is_claimed: Mutex<bool>,
+    /// The label that this process has given to a store without any.
+    first: Mutex<Option<String>>,
     role: Mutex<Role>,
     /// The mistake that ends the feed.
     refusal: Mutex<Option<Error>>,
@@ -77,12 +79,13 @@ impl Writer {
         }
         let found = self.read_label()?;
         if !found.as_ref().is_some_and(|text| text.starts_with(&start_of_label(&self.cursor))) {
-            found.map_or(Ok(()), |text| self.check_unclaimed(&text))?;
-            self.write_label()?;
+            found.as_ref().map_or(Ok(()), |text| self.check_unclaimed(text))?;
+            *self.label.first.lock() = Some(self.write_label()?).filter(|_| found.is_none());
             // Without a transaction, the feed of another cursor may be doing the same. A comparison sees whose label has stayed.
             self.wants_comparison.store(true, Ordering::SeqCst);
         }
         *is_claimed = true;
+        self.has_new_cursor.store(false, Ordering::SeqCst);
         Ok(())
     }
 
@@ -119,9 +122,8 @@ impl Writer {
         }
         let own = &self.cursor;
         let message = format!(
-            "cannot feed this store with cursor {own:?}, because cursor {other:?} feeds it, and the two would undo each other's \
-             writes. Use {other:?} or another table, and retire {own:?} if nothing else uses it. To rename the cursor, stop its \
-             feed and retire {other:?}. If this store is a copy, start this feed while the other one runs"
+            "cannot feed this store with cursor {own:?}, because it belongs to cursor {other:?}. Use that cursor, or another table. To \
+             rename the cursor, stop its feed and retire {other:?} first. A copy of a store is accepted while its original is being fed"
         );
         Err(self.label.refuse(message).into())
     }
@@ -158,6 +160,7 @@ impl Writer {
                 // A restore, or a third process that is starting, can replace one label.
                 Some(false) if role != (Role::Asked { has_missed: true }) => ask(true)?,
                 Some(false) => {
+                    self.remove_first_label()?;
                     let message = format!(
                         "another process feeds another store with cursor {:?}, so this one would receive nothing; give each \
                          store a cursor of its own, or let the processes share one store",
@@ -169,6 +172,14 @@ impl Writer {
         };
         *self.label.role.lock() = next;
         Ok(())
+    }
+
+    /// Lets the searches of a table whose name was mistyped fail again.
+    fn remove_first_label(&self) -> StoreResult {
+        let first = self.label.first.lock().clone();
+        self.store.open(&StreamId::ALL.into(), |stored| {
+            if stored.position()? == first { stored.erase() } else { Ok(()) }
+        })
     }
 
     /// Returns whether the store has the label that is on a board, or `None` if there is none.

@@ -137,8 +137,22 @@ impl Monitor {
         }
         self.subscriptions.unsubscribe();
         self.task.join();
+        self.retire_unused_cursor();
         self.state.lock().has_ended = true;
         self.changed.notify_all();
+    }
+
+    /// Retires the cursor that a feed has created before its store was refused, which would otherwise hold back purges.
+    fn retire_unused_cursor(&self) {
+        let Writer { ingest, cursor, label, has_new_cursor, reports, .. } = &*self.writer;
+        if label.check().is_err()
+            && has_new_cursor.swap(false, Ordering::SeqCst)
+            && let Err(error) = ingest.retire_cursor(cursor)
+        {
+            reports.error(&format!(
+                "could not retire its cursor, which holds back purges until you do: {error}"
+            ));
+        }
     }
 
     /// Does what is due, and returns whether to run again.

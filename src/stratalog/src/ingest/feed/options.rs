@@ -74,7 +74,7 @@ impl FeedOptions {
         self
     }
 
-    /// Sets the maximum number of records in one write, which must be at least 1. Defaults to 256.
+    /// Sets the maximum number of records in one write, which must be at least 1. Defaults to 256. After a timeout, the feed tries fewer.
     pub fn max_batch_records(mut self, records: usize) -> Self {
         self.subscribe = self.subscribe.max_batch_records(records);
         self

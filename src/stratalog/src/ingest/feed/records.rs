@@ -1,11 +1,13 @@
-//! The records that a feed appends. Each updates a missing ID, so it changes no row of any consumer.
+//! The records that a feed appends. An anchor or a dead letter updates a missing ID, so it changes no row of any consumer.
+
+use std::collections::BTreeSet;
 
 use super::extent::Extent;
 use super::position::RecordId;
 use super::reports::Reports;
 use crate::batch::AppendOptions;
 use crate::ingest::{Collection, Ingest, LogRecord, Operation, OperationRecord};
-use crate::{CollectionKey, Error, ErrorKind, Result, StreamId};
+use crate::{CollectionKey, Condition, Error, ErrorKind, LogOffset, Result, StreamId};
 
 /// The ID of the record at which `keep` anchors a collection's rows.
 const ANCHOR_ID: &str = "stratalog:keep";
@@ -14,6 +16,8 @@ const REVIEW_CURSOR: &str = "review";
 /// The key of the metadata that marks a dead letter, and names its feed.
 const LETTER_KEY: &str = "stratalog:cursor";
 const MAX_TEXT_CHARACTERS: usize = 1000;
+/// The number of deletes in one batch.
+const MAX_DELETES: usize = 256;
 
 /// Returns whether any feed has appended the record as an anchor.
 pub(super) fn is_anchor(LogRecord { record, .. }: &LogRecord) -> bool {
@@ -43,6 +47,33 @@ pub(super) fn new_anchor(ingest: &Ingest, extent: &Extent, lost: RecordId) -> Re
     };
     ingest.any_log().sync_through(anchor.seq_id)?;
     Ok(anchor)
+}
+
+/// Deletes the rows whose newest record is at or before `through`, which a deletion that the log has lost had removed.
+///
+/// Deleting the collection would also remove its newer records. And if this is the wrong log, it would destroy data.
+pub(super) fn delete_rows(ingest: &Ingest, extent: &Extent, through: LogOffset) -> Result<()> {
+    let collection = ingest.collection(extent.id());
+    let mut next = extent.last.offset.next();
+    let mut ids = BTreeSet::new();
+    for entry in collection.read_offsets(extent.purged.offset.next()..next)? {
+        let LogRecord { log_offset, record, .. } = entry?;
+        match record.operation() {
+            Operation::Add | Operation::Upsert if log_offset <= through => {
+                _ = ids.insert(record.id().to_owned())
+            }
+            Operation::Add | Operation::Upsert | Operation::Delete => _ = ids.remove(record.id()),
+            _ => {}
+        }
+    }
+    let deletes = Vec::from_iter(ids.into_iter().map(OperationRecord::delete));
+    for batch in deletes.chunks(MAX_DELETES.min(ingest.max_batch_size())) {
+        let condition = Some(Condition::NextOffset(next));
+        collection
+            .append((batch, &AppendOptions { condition, is_expendable: true, ..AppendOptions::default() }))?;
+        next = LogOffset(next.0 + batch.len() as u64);
+    }
+    Ok(())
 }
 
 /// The collection that receives the dead letters of a feed.

@@ -71,9 +71,7 @@ impl Standing {
         let mark = extent.mark(self.mark());
         match self {
             Standing::Lost(lost) => Standing::Lost(lost.back_to(after)),
-            Standing::Known(position) if after >= mark.deleted || position.anchor.offset <= mark.deleted => {
-                Standing::Known(position.back_to(after))
-            }
+            Standing::Known(position) if after >= mark.deleted => Standing::Known(position.back_to(after)),
             // The write has brought back rows of a deleted collection.
             Standing::Empty | Standing::Known(_) | Standing::Deleted(_) if after < mark.deleted => {
                 Standing::Deleted(mark.incomplete())
@@ -106,6 +104,8 @@ pub(super) enum Obstacle {
     LostDeletion,
     /// The store needs this many records that the log has purged.
     Purged(u64),
+    /// The same, but only because the position has been moved back.
+    Undone(u64),
     InvalidPosition(InvalidPosition),
 }
 
@@ -120,6 +120,10 @@ impl Rule {
     ///    asynchronous failover.
     pub(super) fn decide(self, standing: &Standing, extent: &Extent) -> Verdict {
         let position = match *standing {
+            // The store gets a mark even if the deletion is older than its feed.
+            Standing::Empty if !extent.exists() && extent.last_deleted > LogOffset(0) => {
+                return Verdict::Erase;
+            }
             Standing::Empty => None,
             Standing::Known(position) if position.anchor.offset <= extent.last_deleted => {
                 return Verdict::Erase;
@@ -145,6 +149,9 @@ impl Rule {
         match extent.purged.offset.0.saturating_sub(extent.needed_after(position).0) {
             0 => Verdict::Continue,
             purged if self.skips_purged => Verdict::Skip(purged),
+            purged if position.or(standing.mark()).is_some_and(|position| !position.is_complete()) => {
+                Verdict::Stop(Obstacle::Undone(purged))
+            }
             purged => Verdict::Stop(Obstacle::Purged(purged)),
         }
     }
@@ -171,13 +178,18 @@ impl Obstacle {
             ),
             Obstacle::LostDeletion => format!(
                 "collection {collection} has diverged: it was deleted, but the log has its records again, so the log was restored \
-                 or replaced. Delete it again, or call the feed's keep to leave those records out of the store, or its rebuild \
-                 to deliver them"
+                 or replaced. Delete it again, or call the feed's keep to delete only those records' rows, or its rebuild \
+                 to give the deletion up"
             ),
             Obstacle::Purged(records) => format!(
                 "the store lacks {records} records of collection {collection} that the log has purged; restore a backup of the \
                  store that has them, or set skip_purged to accept missing and stale rows. If you can load all of its documents \
                  again, delete the collection instead, which erases its rows"
+            ),
+            Obstacle::Undone(records) => format!(
+                "the store may lack the effects of {records} records of collection {collection} that the log has purged, as after the \
+                 late write of a process that was paused. Delete the collection and load its documents again, restore a backup of \
+                 the store that has them, or set skip_purged to accept missing, stale and deleted rows"
             ),
             Obstacle::InvalidPosition(InvalidPosition(text)) => format!(
                 "the store has returned {text:?} as the position of collection {collection}; it must return the string that it \

@@ -248,6 +248,11 @@ impl Lease {
         }
     }
 
+    /// Stops taking and renewing the lease, without waiting.
+    pub(in crate::ingest) fn stop_contending(&self) {
+        self.task.stop();
+    }
+
     /// Stops contending, and frees the lease if this process holds it.
     fn release(self: &Arc<Self>) {
         self.task.join();
@@ -298,7 +303,7 @@ impl Drop for LeaseGuard {
             return lease.release();
         }
         // A waker must not wait for a request. Without a thread, the lease times out.
-        lease.task.stop();
+        lease.stop_contending();
         let _ = lease.task.pool().or_shared().and_then(|pool| pool.spawn(move || lease.release()));
     }
 }
