@@ -73,6 +73,7 @@ fn files_are_unchanged() {
     for (directory, checksum) in [
         (path("0.1.0"), 2125232299),
         (path("212e45cd"), 3422173279),
+        (path("853bf9ca"), 1546013838),
         (path("a42a4e00"), 915737146),
         (path("ca9fb172"), 3739925318),
         (crate::golden::directory(""), 1994388437),

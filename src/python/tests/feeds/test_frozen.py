@@ -72,8 +72,9 @@ def check_frozen(pipeline: Pipeline, release: str) -> None:
     assert pipeline.rows() == pipeline.model
 
 
-def test_packaged_store_is_continued(pipeline):
-    check_frozen(pipeline, "ca9fb172")
+@pytest.mark.parametrize("release", ["ca9fb172", "853bf9ca"])
+def test_packaged_store_is_continued(pipeline, release):
+    check_frozen(pipeline, release)
 
 
 class UsersStore:

@@ -90,10 +90,13 @@ impl Watch {
             self.was_half_written |= point == Point::Midway;
             return Err("the feed has been killed".into());
         }
-        // Rows of a deleted collection can have come back among its successor's, which are then erased and delivered again.
-        let is_repair = self.overtaken.is_some_and(|(target, last_deleted)| {
-            target == id && self.models[index_of(id)].last_deleted != last_deleted
-        });
+        // A late write may have brought back rows of a deleted collection, even of one that the log has lost. Those of its successor
+        // are then erased too, and delivered again.
+        let is_repair =
+            self.overtaken.filter(|(target, _)| *target == id).is_some_and(|(_, last_deleted)| {
+                let model = &self.models[index_of(id)];
+                model.last_deleted != last_deleted || self.has_log_fault && !model.is_kept
+            });
         if point == Point::Erase && !self.is_rebuilding && !is_repair {
             self.check_erasure(&store.table(id), id);
         }
@@ -473,8 +476,13 @@ impl<'a> World<'a> {
             self.apply(Event::StartFeed)?;
         }
         let feed = self.feed.as_ref().unwrap();
-        let states: BTreeMap<_, _> =
-            feed.status().unwrap().iter().map(|entry| (entry.collection.id(), entry.state)).collect();
+        let mut states = BTreeMap::new();
+        // The feed's first search for collections can come this late, and restart one that has stopped.
+        wait_until("the feed is still", || {
+            states =
+                feed.status().unwrap().iter().map(|entry| (entry.collection.id(), entry.state)).collect();
+            states.values().copied().all(has_stopped)
+        });
         let diverged: BTreeSet<_> = feed.diverged().unwrap().iter().map(stratalog::StreamName::id).collect();
         let watch = self.watch.lock();
         for (name, model) in COLLECTIONS.into_iter().zip(&watch.models) {
