@@ -82,6 +82,7 @@ class Model:
             return [None] * len(lists)
         results: list[Future[Vectors] | None] = []
         for vectors in np.split(call.result(), np.cumsum([len(texts) for texts in lists[:-1]])):
-            results.append(result := Future())
+            result: Future[Vectors] = Future()
             result.set_result(vectors)
+            results.append(result)
         return results
