@@ -70,8 +70,8 @@ struct Watch {
     was_half_written: bool,
     has_erased_lost_fork: bool,
     has_log_fault: bool,
-    /// The collection in which a process has been paused, and its last deleted log offset then, if the store has no transactions.
-    overtaken: Option<(StreamId, u64)>,
+    /// The collection in which a process has been paused, if the store has no transactions.
+    overtaken: Option<StreamId>,
     /// The documents of each collection whose deletion the store has followed, in any history.
     erased: BTreeMap<StreamId, BTreeSet<String>>,
     violation: Option<String>,
@@ -90,13 +90,10 @@ impl Watch {
             self.was_half_written |= point == Point::Midway;
             return Err("the feed has been killed".into());
         }
-        // A late write may have brought back rows of a deleted collection, even of one that the log has lost. Those of its successor
+        // A late call can mix up a deleted collection with its successor, even if the log has lost the deletion. The successor's rows
         // are then erased too, and delivered again.
         let is_repair =
-            self.overtaken.filter(|(target, _)| *target == id).is_some_and(|(_, last_deleted)| {
-                let model = &self.models[index_of(id)];
-                model.last_deleted != last_deleted || self.has_log_fault && !model.is_kept
-            });
+            self.overtaken == Some(id) && (self.models[index_of(id)].last_deleted > 0 || self.has_log_fault);
         if point == Point::Erase && !self.is_rebuilding && !is_repair {
             self.check_erasure(&store.table(id), id);
         }
@@ -266,8 +263,7 @@ impl<'a> World<'a> {
             process.lose_lease("feed");
             let watch = &mut *self.watch.lock();
             watch.is_paused = true;
-            watch.overtaken =
-                (!self.history.has_transactions).then_some((target, watch.models[index].last_deleted));
+            watch.overtaken = (!self.history.has_transactions).then_some(target);
             self.paused = Some(process);
         }
         self.start_feed();
@@ -279,7 +275,7 @@ impl<'a> World<'a> {
         let before = self.store.back_up();
         drop(process);
         let overtaken = self.watch.lock().overtaken;
-        if let Some((target, _)) = overtaken.filter(|_| is_hidden)
+        if let Some(target) = overtaken.filter(|_| is_hidden)
             && let Some(position) = before.get(&target).and_then(|table| table.position.clone())
         {
             let mut tables = self.store.back_up();
@@ -488,7 +484,7 @@ impl<'a> World<'a> {
         for (name, model) in COLLECTIONS.into_iter().zip(&watch.models) {
             let id = StreamId::named(name);
             let is_purged = self.ingest.collection(id).stats().unwrap().purged_records() > 0;
-            let was_overtaken = watch.overtaken.is_some_and(|(target, _)| target == id);
+            let was_overtaken = watch.overtaken == Some(id);
             let may_lack_purged = is_purged
                 && (model.was_born_purged || watch.was_restored || watch.has_log_fault || was_overtaken);
             let stored = documents(&self.store.table(id));
