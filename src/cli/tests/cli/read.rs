@@ -171,16 +171,22 @@ fn unconfirmed_records_appear_after_recovery() {
     let acks = tmp.arg("acks");
     let mut ingest = start(&format!("ingest --dir {dir} --batch 1 --acks {acks}"));
     let mut stdin = ingest.stdin.take().unwrap();
-    stdin.write_all(&numbered(0..50)).unwrap();
-    wait_until("an acknowledgement", || std::fs::read(&acks).is_ok_and(|acks| !acks.is_empty()));
+    let acked = || std::fs::read_to_string(&acks).unwrap_or_default().lines().count();
+    // The first commit also has the collection's name, which a recovery counts as a record. The second confirms it.
+    for lines in [0..1, 1..50] {
+        let before = acked();
+        stdin.write_all(&numbered(lines)).unwrap();
+        wait_until("an acknowledgement", || acked() > before);
+    }
     ingest.kill().unwrap();
     ingest.wait().unwrap();
-    let acked = std::fs::read_to_string(&acks).unwrap().lines().count();
     let before = run(&format!("cat --dir {dir}"));
     let visible = ids(&before.stdout).len();
     let report = run(&format!("recover --dir {dir} --json")).json();
     let recovered = log_ids(&dir).len();
-    assert!(recovered >= acked && report["last_seq_id"] == run(&format!("tail {dir} -n 1")).json()["seq_id"]);
+    assert!(
+        recovered >= acked() && report["last_seq_id"] == run(&format!("tail {dir} -n 1")).json()["seq_id"]
+    );
     assert_eq!(before.stderr.contains("stratalog recover"), visible < recovered, "{}", before.stderr);
     assert_eq!(report["rewritten_records"], (recovered - visible) as u64);
     let text = run(&format!("recover --dir {dir}")).text();
