@@ -74,6 +74,8 @@ pub struct Model {
     /// The state after each operation, and the log's last SeqId at that time.
     history: Vec<(SeqId, State)>,
     purged: BTreeMap<StreamId, SeqId>,
+    /// The purge point at which each fork has started.
+    fork_starts: BTreeMap<StreamId, SeqId>,
     producers: BTreeMap<u128, (u64, StreamId, Appended)>,
 }
 
@@ -103,7 +105,7 @@ impl Model {
                 .any(|(_, state)| state.cursors.get(&cursor.stream) == Some(&cursor.seq_id));
             assert!(valid || cursor.seq_id == purged, "{cursor:?} was never at this position");
         }
-        assert_eq!(log.admin().overrun_cursors(), [], "a purge has passed a cursor");
+        self.assert_no_overrun(log);
         for n in 0..8 {
             let stream = StreamId::from_u128(n);
             let purged = log.stream(stream).purge_point().map_or(SeqId(0), |purged| purged.seq_id);
@@ -111,6 +113,18 @@ impl Model {
             assert!(
                 purged <= requested,
                 "stream {stream} is purged to {purged}, but only {requested} was requested"
+            );
+        }
+    }
+
+    /// Asserts that no purge has passed a cursor. One that waits at a deletion stays at 0, even in a fork that starts later.
+    fn assert_no_overrun(&self, log: &Log) {
+        for overrun in log.admin().overrun_cursors() {
+            let is_at_fork_start =
+                self.fork_starts.get(&overrun.cursor.stream) == Some(&overrun.purged.seq_id);
+            assert!(
+                overrun.cursor.seq_id == SeqId(0) && is_at_fork_start,
+                "a purge has passed a cursor: {overrun:?}"
             );
         }
     }
@@ -193,7 +207,9 @@ impl Model {
         // The model checker covers where a fork's cursor and purge point start.
         let fork = log.stream(target);
         self.state.cursors.extend(fork.cursors().iter().map(|cursor| (target, cursor.seq_id)));
-        self.purged.insert(target, fork.purge_point().map_or(SeqId(0), |point| point.seq_id));
+        let start = fork.purge_point().map_or(SeqId(0), |point| point.seq_id);
+        self.purged.insert(target, start);
+        self.fork_starts.insert(target, start);
     }
 
     /// Runs a cursor or purge operation. The log may reject the randomly chosen position.
@@ -228,7 +244,7 @@ impl Model {
             }
             13 => {
                 if let Ok(point) = log.stream(stream).purge(target) {
-                    assert_eq!(log.admin().overrun_cursors(), [], "a purge has passed a cursor");
+                    self.assert_no_overrun(log);
                     self.record_purge(stream, point.seq_id);
                 }
             }

@@ -105,6 +105,8 @@ impl Admin<'_> {
     /// Returns the cursors whose consumers lost records to
     /// [`Options::retention_past_cursors`](crate::Options::retention_past_cursors).
     ///
+    /// A cursor that waits at a deletion is also listed in a fork that starts after the first record that its consumer needs.
+    ///
     /// A cursor is listed until it is advanced to at least its stream's purge point. This scans all cursors.
     #[must_use]
     pub fn overrun_cursors(&self) -> Vec<OverrunCursor> {
