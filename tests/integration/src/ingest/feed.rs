@@ -204,6 +204,31 @@ fn kept_deletion_reaches_other_stores() {
 }
 
 #[test]
+fn kept_deletion_leaves_no_field_of_a_row_that_is_written_again() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    let secret = |id| OperationRecord::upsert(id).document("secret").metadata_entry("secret", 1);
+    ingest.submit_embeddings("a", &["w", "x", "y", "z"].map(secret)).unwrap();
+    let older = restored(&ingest);
+    ingest.delete_log("a").unwrap();
+    drop(settled(&ingest, &store, "c"));
+    let newer = [
+        OperationRecord::update("w").uri("w"),
+        OperationRecord::add("x").embedding(vec![1.0]),
+        OperationRecord::upsert("y").metadata_entry("new", 1),
+        OperationRecord::update("y").uri("y"),
+    ];
+    older.submit_embeddings("a", &newer).unwrap();
+    assert_eq!(settled(&older, &store, "c").keep(["a"]).unwrap(), 1);
+
+    let other = MemoryStore::new(true);
+    drop([settled(&older, &store, "c"), settled(&older, &other, "other")]);
+    let rows = other.table("a").rows;
+    assert_eq!((other.ids("a"), &rows), ("xy".to_owned(), &store.table("a").rows));
+    assert!(!format!("{rows:?}").contains("secret"), "{rows:?}");
+    assert!(rows["x"].embedding.is_some() && rows["y"].uri.is_some() && rows["y"].metadata.len() == 1);
+}
+
+#[test]
 fn store_that_is_newer_than_a_deletion_notices_its_loss() {
     let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
     append(&ingest, "a", "x");

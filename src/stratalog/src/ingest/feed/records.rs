@@ -1,12 +1,12 @@
 //! The records that a feed appends. An anchor or a dead letter updates a missing ID, so it changes no row of any consumer.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use super::extent::Extent;
 use super::position::RecordId;
 use super::reports::Reports;
 use crate::batch::AppendOptions;
-use crate::ingest::{Collection, Ingest, LogRecord, Operation, OperationRecord};
+use crate::ingest::{Collection, Embedding, Ingest, LogRecord, Operation, OperationRecord, Row, materialize};
 use crate::{CollectionKey, Condition, Error, ErrorKind, LogOffset, Result, StreamId};
 
 /// The ID of the record at which `keep` anchors a collection's rows.
@@ -49,31 +49,47 @@ pub(super) fn new_anchor(ingest: &Ingest, extent: &Extent, lost: RecordId) -> Re
     Ok(anchor)
 }
 
-/// Deletes the rows whose newest record is at or before `through`, which a deletion that the log has lost had removed.
+/// Deletes the rows that the records through `through` have left, which a deletion that the log has lost had removed. A row that
+/// newer records have written again is then upserted with only their fields.
 ///
 /// Deleting the collection would also remove its newer records. And if this is the wrong log, it would destroy data.
 pub(super) fn delete_rows(ingest: &Ingest, extent: &Extent, through: LogOffset) -> Result<()> {
     let collection = ingest.collection(extent.id());
     let mut next = extent.last.offset.next();
-    let mut ids = BTreeSet::new();
+    let mut revived = BTreeMap::<_, Vec<LogRecord>>::new();
     for entry in collection.read_offsets(extent.purged.offset.next()..next)? {
-        let LogRecord { log_offset, record, .. } = entry?;
-        match record.operation() {
-            Operation::Add | Operation::Upsert if log_offset <= through => {
-                _ = ids.insert(record.id().to_owned())
-            }
-            Operation::Add | Operation::Upsert | Operation::Delete => _ = ids.remove(record.id()),
+        let entry = entry?;
+        let id = entry.record.id().to_owned();
+        match entry.record.operation() {
+            Operation::Delete => _ = revived.remove(&id),
+            _ if entry.log_offset > through => _ = revived.entry(id).and_modify(|newer| newer.push(entry)),
+            Operation::Add | Operation::Upsert => _ = revived.insert(id, Vec::new()),
             _ => {}
         }
     }
-    let deletes = Vec::from_iter(ids.into_iter().map(OperationRecord::delete));
-    for batch in deletes.chunks(MAX_DELETES.min(ingest.max_batch_size())) {
-        let condition = Some(Condition::NextOffset(next));
-        collection
-            .append((batch, &AppendOptions { condition, is_expendable: true, ..AppendOptions::default() }))?;
-        next = LogOffset(next.0 + batch.len() as u64);
+    let mut batch = Vec::new();
+    while let Some((id, newer)) = revived.pop_first() {
+        // The upsert is in the batch of its delete, so that no failure separates them. It may be large, and ends that batch.
+        batch.push(OperationRecord::delete(id));
+        batch.extend(materialize(&newer, [])?.upserts.into_iter().map(upsert));
+        if !newer.is_empty()
+            || revived.is_empty()
+            || batch.len() + 2 > MAX_DELETES.min(ingest.max_batch_size())
+        {
+            let condition = Some(Condition::NextOffset(next));
+            let options = AppendOptions { condition, is_expendable: true, ..AppendOptions::default() };
+            collection.append((&batch[..], &options))?;
+            next = LogOffset(next.0 + batch.len() as u64);
+            batch.clear();
+        }
     }
     Ok(())
+}
+
+fn upsert(Row { id, embedding, document, uri, metadata, .. }: Row) -> OperationRecord {
+    let encoding = embedding.as_ref().map(Embedding::encoding);
+    let metadata = (!metadata.is_empty()).then_some(metadata);
+    OperationRecord { embedding, encoding, document, uri, metadata, ..OperationRecord::upsert(id) }
 }
 
 /// The collection that receives the dead letters of a feed.
