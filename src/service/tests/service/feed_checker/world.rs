@@ -90,11 +90,7 @@ impl Watch {
             self.was_half_written |= point == Point::Midway;
             return Err("the feed has been killed".into());
         }
-        // A late call can mix up a deleted collection with its successor, even if the log has lost the deletion. The successor's rows
-        // are then erased too, and delivered again.
-        let is_repair =
-            self.overtaken == Some(id) && (self.models[index_of(id)].last_deleted > 0 || self.has_log_fault);
-        if point == Point::Erase && !self.is_rebuilding && !is_repair {
+        if point == Point::Erase && !self.is_rebuilding {
             self.check_erasure(&store.table(id), id);
         }
         Ok(())
@@ -127,6 +123,11 @@ impl Watch {
         let index = index_of(id);
         let (name, model) = (COLLECTIONS[index], &self.models[index]);
         for document in documents(table).values().filter(|document| !model.deleted.contains(*document)) {
+            // A late write can mix deleted rows with those of their successor, which are then erased too, and delivered again.
+            let is_delivered_again = model.documents.contains(document) && !model.is_kept;
+            if self.overtaken == Some(id) && model.last_deleted > 0 && is_delivered_again {
+                continue;
+            }
             let is_inherited = !document.starts_with(name);
             if is_inherited && self.has_log_fault && model.last_deleted > 0 {
                 self.has_erased_lost_fork = true;
