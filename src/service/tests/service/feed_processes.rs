@@ -81,6 +81,32 @@ fn new_store_takes_over_from_a_process_that_is_gone() {
     assert_eq!(store.ids("a"), "x");
 }
 
+#[test]
+fn wait_that_outlasts_a_takeover_needs_the_first_comparison() {
+    let deployment = Deployment::new(&TestLog::new());
+    let (ingest, store) = (deployment.connect(), MemoryStore::new(false));
+    let holder = ingest.feed(store.connect(), "c").unwrap();
+    holder.wait_for("a", append(&ingest, OperationRecord::upsert("x")), TIMEOUT).unwrap();
+    let successor = deployment.connect().feed(Arc::clone(&store), "c").unwrap();
+    store.set_hook(|_, point, _| if point == Point::Positions { Err("no list".into()) } else { Ok(()) });
+    holder.cancel();
+
+    let last = append(&ingest, OperationRecord::upsert("y"));
+    std::thread::scope(|scope| {
+        let wait = scope.spawn(|| successor.wait_for("a", last, None));
+        holder.unsubscribe();
+        let result = wait.join().unwrap();
+        assert!(matches!(result, Err(Error::SubscriptionFailing { .. })), "{result:?}");
+    });
+}
+
+/// Starts a feed in the service's process, which needs the lease only on PostgreSQL, and waits until it delivers.
+fn take_over(deployment: &Deployment, store: Arc<MemoryStore>, options: FeedOptions) -> Feed {
+    let feed = deployment.ingest().feed(store, options).unwrap();
+    wait_until("the feed has the lease", || !feed.is_standby());
+    feed
+}
+
 /// Pauses a process at `point` of its write of "x", and lets a successor apply `change` and write "y". The paused process then continues, and
 /// the successor writes "z" before it can learn of that. Returns the IDs that remain, and the state of the collection.
 fn overtake(
@@ -104,7 +130,7 @@ fn overtake(
     wait_until("the process is paused", || paused.is_paused());
     paused.lose_lease("c");
 
-    let successor = deployment.ingest().feed(Arc::clone(&store), options).unwrap();
+    let successor = take_over(&deployment, Arc::clone(&store), options);
     change(&ingest);
     successor.wait_for("a", append(&ingest, OperationRecord::upsert("y")), TIMEOUT).unwrap();
     wait_until("the records are purged", || {
@@ -183,7 +209,7 @@ fn late_write_does_not_undo_the_repair_of_another() {
     store.set_hook(|_, point, _| if point == Point::Read { Err("the store is busy".into()) } else { Ok(()) });
     for process in paused {
         drop(process);
-        let holder = deployment.ingest().feed(Arc::clone(&store), options.clone()).unwrap();
+        let holder = take_over(&deployment, Arc::clone(&store), options.clone());
         assert!(holder.wait_until_compared(TIMEOUT).unwrap());
     }
     let holder = deployment.ingest().feed(store.connect(), options).unwrap();

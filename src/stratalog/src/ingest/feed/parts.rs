@@ -43,7 +43,11 @@ impl Parts {
             }
             start += part.len();
         }
-        self.0.lock().remove(&collection);
+        self.forget(collection);
         Ok(())
+    }
+
+    pub(super) fn forget(&self, collection: StreamId) {
+        self.0.lock().remove(&collection);
     }
 }
