@@ -12,6 +12,8 @@ mod fork;
 mod guides;
 mod help;
 mod ingest;
+#[cfg(feature = "remote")]
+mod interleaved;
 #[cfg(target_os = "linux")]
 mod limits;
 mod load;

@@ -222,7 +222,12 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
             let request = v1::SubmitRequest { condition: Some(condition), ..submit(id.clone()) };
             assert_handled(client.submit(request).await);
         }
-        let producer = Some(v1::Producer { id: vec![7; 16].into(), sequence: n, input_position: n });
+        let producer = Some(v1::Producer {
+            id: vec![7; 16].into(),
+            sequence: n,
+            input_position: n,
+            follows_previous: n % 3 == 2,
+        });
         assert_handled(client.submit(v1::SubmitRequest { producer, ..submit(new_id()) }).await);
         for start in [None, Some(Start::FromLogOffset(n)), Some(Start::AfterSeqId(n))] {
             let collection = id.clone();

@@ -512,7 +512,7 @@ async fn batches_of_a_stream_keep_their_order_behind_a_slow_lookup() {
     let request = |collection: &str, sequence| SubmitRequest {
         collection: collection.into(),
         operations: vec![record(0)],
-        producer: Some(Producer { id: vec![1; 16].into(), sequence, input_position: 0 }),
+        producer: Some(Producer { id: vec![1; 16].into(), sequence, ..Producer::default() }),
         ..Default::default()
     };
     let expired = SubmitRequest { timeout_ms: Some(0), ..request(&named, 4) };
