@@ -116,7 +116,7 @@ pub(crate) fn to_dict<'py>(py: Python<'py>, metadata: &Metadata) -> PyResult<Bou
     Ok(dict)
 }
 
-fn to_value<'py>(py: Python<'py>, value: &MetadataValue) -> PyResult<Bound<'py, PyAny>> {
+pub(crate) fn to_value<'py>(py: Python<'py>, value: &MetadataValue) -> PyResult<Bound<'py, PyAny>> {
     Ok(match value {
         MetadataValue::Str(text) => PyString::new(py, text).into_any(),
         MetadataValue::Int(number) => number.into_pyobject(py)?.into_any(),

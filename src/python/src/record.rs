@@ -5,7 +5,7 @@ use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyFloat, PyList, PyString, PyType};
-use stratalog::ingest::{self, Embedding, Encoding, Operation, OperationRecord};
+use stratalog::ingest::{self, Embedding, Encoding, Operation, OperationRecord, RecordView};
 use stratalog::{LogOffset, SeqId, StreamId};
 
 use crate::errors::{decode_error, invalid_argument, unexpected_value};
@@ -161,12 +161,7 @@ impl LogRecord {
     /// The embedding, as a read-only NumPy array that shares the log's memory.
     #[getter]
     fn embedding<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let Some(view) = self.0.record.embedding() else { return Ok(None) };
-        let dtype = match view.encoding() {
-            Encoding::Int32 => "<i4",
-            _ => "<f4",
-        };
-        numpy(py, view.bytes(), dtype).map(Some)
+        embedding(py, &self.0.record)
     }
 
     /// The text that was embedded.
@@ -196,6 +191,16 @@ impl LogRecord {
             record.id()
         )
     }
+}
+
+/// Returns a record's embedding as a read-only array that shares the log's memory.
+pub(crate) fn embedding<'py>(py: Python<'py>, record: &RecordView) -> PyResult<Option<Bound<'py, PyAny>>> {
+    let Some(view) = record.embedding() else { return Ok(None) };
+    let dtype = match view.encoding() {
+        Encoding::Int32 => "<i4",
+        _ => "<f4",
+    };
+    numpy(py, view.bytes(), dtype).map(Some)
 }
 
 /// Wraps `bytes` in a NumPy array without copying.

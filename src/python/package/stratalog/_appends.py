@@ -40,13 +40,14 @@ class Append:
                 self._pending.cancel()
                 self._wake()
 
-    def poll(self, wake: Callable[[], object]) -> Any:
+    def poll(self, wake: Callable[[], object], wakeups: _native.Wakeups | None = None) -> Any:
         """Like ``Pending.poll``, but this can be called again after completion."""
         with self._lock:
             self._wakers.add(wake)
             if self._result is None and self._error is None:
                 try:
-                    self._result = self._pending.poll(self._wake)
+                    # A blocking call must not depend on the event loop, which it may be blocking.
+                    self._result = self._pending.poll(self._wake, wakeups if len(self._wakers) == 1 else None)
                 except Exception as error:
                     self._error = error
                 except BaseException:

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Mapping
 from numbers import Integral
 from typing import Any, NamedTuple
 
-from ._native import LogRecord
+from . import _native
+from ._native import LogRecord, Records
 from .errors import InvalidArgumentError
 
 
@@ -77,62 +78,31 @@ def materialize(records: Iterable[LogRecord], stored: Iterable[Row]) -> Changes:
         InvalidArgumentError: A stored row is not a ``Row`` with a positive integer as its ``seq_id``, two have
             the same ID, or the records were not read from a log in this order.
     """
-    before = _index_rows(stored)
-    rows = dict(before)
-    position = 0
-    for record in records:
-        if not isinstance(record, LogRecord):
-            raise InvalidArgumentError(f"records: expected records read from a log, found {type(record)}")
-        if record.seq_id <= position:
-            raise InvalidArgumentError(
-                "cannot materialize records whose SeqIds do not increase; pass them in the order of the log"
-            )
-        position = record.seq_id
-
-        id, operation = record.id, record.operation
-        if (row := rows.get(id)) is None:
-            if operation in ("add", "upsert"):
-                rows[id] = _insert(id, record)
-        elif position > row.seq_id:
-            if operation in ("update", "upsert"):
-                rows[id] = _update(row, record)
-            elif operation == "delete":
-                del rows[id]
-
-    upserts = [rows[id] for id in sorted(rows) if rows[id] is not before.get(id)]
-    return Changes(upserts, sorted(before.keys() - rows.keys()))
+    if not isinstance(records, Records):
+        records = list(records)
+        for record in records:
+            if not isinstance(record, LogRecord):
+                raise InvalidArgumentError(f"records: expected records read from a log, found {type(record)}")
+        records = Records(records)
+    return _changes(records, stored, deletes_missing=False)
 
 
-def _insert(id: str, record: LogRecord) -> Row:
-    metadata = record.metadata or {}
-    if None in metadata.values():
-        metadata = {key: value for key, value in metadata.items() if value is not None}
-    return Row(id, record.seq_id, record.embedding, record.document, record.uri, metadata)
+def _changes(records: Records, stored: Iterable[Row], *, deletes_missing: bool) -> Changes:
+    """Like ``materialize``. With ``deletes_missing``, it also lists a deleted ID that has no stored row."""
+    upserts, deletes = _native.materialize(records, _copy_rows(stored), deletes_missing)
+    return Changes(list(map(Row._make, upserts)), deletes)
 
 
-def _update(row: Row, record: LogRecord) -> Row:
-    """Return a copy of ``row`` with the fields that ``record`` has."""
-    metadata = dict(row.metadata or {})
-    for key, value in (record.metadata or {}).items():
-        if value is None:
-            metadata.pop(key, None)
-        else:
-            metadata[key] = value
-    fields: dict[str, Any] = {"embedding": record.embedding, "document": record.document, "uri": record.uri}
-    present = {name: value for name, value in fields.items() if value is not None}
-    return row._replace(seq_id=record.seq_id, metadata=metadata, **present)
-
-
-def _index_rows(stored: Iterable[Row]) -> dict[str, Row]:
-    """Check the stored rows, and return them by ID."""
-    rows: dict[str, Row] = {}
+def _copy_rows(stored: Iterable[Row]) -> list[tuple[Any, ...]]:
+    """Check the stored rows, and return their fields with a copy of the metadata."""
+    rows: dict[str, tuple[Any, ...]] = {}
     for row in stored:
         if not isinstance(row, Row):
             raise InvalidArgumentError(f"stored: expected an iterable of stratalog.Row, found a {type(row)} in it")
         # An ID such as a UUID would match no record, so its row would be taken for a missing one.
         if not isinstance(row.id, str):
             raise InvalidArgumentError(f"the ID of the stored row {row.id!r:.64} must be the str of its records")
-        if isinstance(row.seq_id, bool) or not isinstance(row.seq_id, Integral) or row.seq_id <= 0:
+        if isinstance(row.seq_id, bool) or not isinstance(row.seq_id, Integral) or not 0 < row.seq_id < 2**64:
             raise InvalidArgumentError(
                 f"the stored row {row.id!r:.64} has {row.seq_id!r:.64} instead of a SeqId; write seq_id to the store "
                 "with each row, as a 64-bit integer, and read it back"
@@ -145,5 +115,5 @@ def _index_rows(stored: Iterable[Row]) -> dict[str, Row]:
             raise InvalidArgumentError(
                 f"two stored rows have the ID {row.id!r:.64}; read each ID once, and only from the batch's collection"
             )
-        rows[row.id] = row
-    return rows
+        rows[row.id] = row.id, int(row.seq_id), row.embedding, row.document, row.uri, dict(row.metadata or {})
+    return list(rows.values())

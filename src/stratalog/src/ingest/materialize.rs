@@ -26,18 +26,9 @@ pub struct Row {
 }
 
 impl Row {
-    /// Returns the row that a record inserts.
-    fn inserted_by(entry: &LogRecord) -> Row {
-        let mut row = Row {
-            id: entry.record.id().to_owned(),
-            seq_id: entry.seq_id,
-            embedding: None,
-            document: None,
-            uri: None,
-            metadata: Metadata::new(),
-        };
-        row.update(entry);
-        row
+    fn empty(id: &str) -> Row {
+        let (id, metadata) = (id.to_owned(), Metadata::new());
+        Row { id, seq_id: SeqId(0), embedding: None, document: None, uri: None, metadata }
     }
 
     /// Replaces the fields that a record has.
@@ -142,32 +133,77 @@ pub struct Changes {
 /// # Ok::<(), stratalog::Error>(())
 /// ```
 pub fn materialize(records: &[LogRecord], stored: impl IntoIterator<Item = Row>) -> Result<Changes> {
+    changes(records, stored, false)
+}
+
+/// Like [`materialize`]. With `deletes_missing`, it also lists a deleted ID that has no stored row.
+pub(super) fn changes(
+    records: &[LogRecord],
+    stored: impl IntoIterator<Item = Row>,
+    deletes_missing: bool,
+) -> Result<Changes> {
+    let mut stored = index_rows(stored)?;
+    let mut changes = Changes::default();
+    for (id, effect) in effects(records, |id| stored.get(id).map(|row| row.seq_id), deletes_missing)? {
+        match effect {
+            Effect::Delete => changes.deletes.push(id.to_owned()),
+            Effect::Write { keeps_fields, records } => {
+                let mut row = stored.remove(id).filter(|_| keeps_fields).unwrap_or_else(|| Row::empty(id));
+                records.into_iter().for_each(|entry| row.update(entry));
+                changes.upserts.push(row);
+            }
+        }
+    }
+    Ok(changes)
+}
+
+/// What a batch does to one ID.
+#[derive(Debug)]
+pub enum Effect<'a> {
+    /// It removes the row.
+    Delete,
+    /// It writes the row.
+    Write {
+        /// Whether the row starts with the stored one's fields, and not empty.
+        keeps_fields: bool,
+        /// The records whose fields replace the row's, in this order. There is at least one.
+        records: Vec<&'a LogRecord>,
+    },
+}
+
+/// Applies the operations of a batch, for rows of any type. `stored` returns the SeqId of an ID's stored row. With
+/// `deletes_missing`, the result also has a deleted ID that has none.
+///
+/// # Errors
+/// Returns [`Error::Invalid`] if `records` is not in the order of the log.
+pub fn effects(
+    records: &[LogRecord],
+    stored: impl Fn(&str) -> Option<SeqId>,
+    deletes_missing: bool,
+) -> Result<BTreeMap<&str, Effect<'_>>> {
     if !records.is_sorted_by(|earlier, later| earlier.seq_id < later.seq_id) {
         let message =
             "cannot materialize records whose SeqIds do not increase; pass them in the order of the log";
         return Err(Error::Invalid(message.to_owned()));
     }
-    let mut rows = index_rows(stored)?;
-    let stored: BTreeMap<_, _> = rows.values().map(|row| (row.id.clone(), row.seq_id)).collect();
-
+    let mut effects = BTreeMap::new();
     for entry in records {
         let id = entry.record.id();
-        match (entry.record.operation(), rows.get_mut(id)) {
-            (_, Some(row)) if entry.seq_id <= row.seq_id => {}
-            (Operation::Add | Operation::Upsert, None) => {
-                rows.insert(id.to_owned(), Row::inserted_by(entry));
+        let write = |keeps_fields| Effect::Write { keeps_fields, records: vec![entry] };
+        match (entry.record.operation(), effects.get_mut(id), stored(id)) {
+            (_, _, Some(seq_id)) if entry.seq_id <= seq_id => {}
+            (Operation::Delete, _, None) if !deletes_missing => _ = effects.remove(id),
+            (Operation::Delete, _, _) => _ = effects.insert(id, Effect::Delete),
+            (Operation::Add | Operation::Upsert, Some(Effect::Delete), _)
+            | (Operation::Add | Operation::Upsert, None, None) => _ = effects.insert(id, write(false)),
+            (Operation::Update | Operation::Upsert, Some(Effect::Write { records, .. }), _) => {
+                records.push(entry)
             }
-            (Operation::Update | Operation::Upsert, Some(row)) => row.update(entry),
-            (Operation::Delete, _) => {
-                rows.remove(id);
-            }
-            (Operation::Add, Some(_)) | (Operation::Update, None) | (Operation::BackfillFn, _) => {}
+            (Operation::Update | Operation::Upsert, None, Some(_)) => _ = effects.insert(id, write(true)),
+            (Operation::Add | Operation::Update | Operation::BackfillFn, _, _) => {}
         }
     }
-
-    let deletes = stored.keys().filter(|id| !rows.contains_key(*id)).cloned().collect();
-    let upserts = rows.into_values().filter(|row| stored.get(&row.id) != Some(&row.seq_id)).collect();
-    Ok(Changes { upserts, deletes })
+    Ok(effects)
 }
 
 /// Checks the stored rows, and returns them by ID.

@@ -1,0 +1,61 @@
+//! Builds the rows that a batch leaves. The values of a stored row can have any type, so they stay in Python.
+
+use std::collections::HashMap;
+
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyString};
+use stratalog::SeqId;
+use stratalog::ingest::LogRecord;
+use stratalog::internal::{Effect, effects};
+
+use crate::errors::exception;
+use crate::metadata;
+use crate::record::embedding;
+use crate::records::Records;
+
+/// The fields of a `stratalog.Row`: its ID, SeqId, embedding, document, URI and metadata.
+type Row<'py> =
+    (Bound<'py, PyString>, u64, Bound<'py, PyAny>, Bound<'py, PyAny>, Bound<'py, PyAny>, Bound<'py, PyDict>);
+
+/// Returns the rows to write and the IDs to delete. This modifies the metadata of `stored`.
+#[pyfunction]
+pub(crate) fn materialize<'py>(
+    records: &Bound<'py, Records>,
+    stored: Vec<Row<'py>>,
+    deletes_missing: bool,
+) -> PyResult<(Vec<Row<'py>>, Vec<String>)> {
+    let py = records.py();
+    // An ID that is not valid Unicode matches no record.
+    let mut stored: HashMap<_, _> =
+        stored.into_iter().filter_map(|row| Some((row.0.to_str().ok()?.to_owned(), row))).collect();
+    let seq_id = |id: &str| stored.get(id).map(|row| SeqId(row.1));
+    let (mut upserts, mut deletes) = (Vec::new(), Vec::new());
+    for (id, effect) in effects(&records.get().0, seq_id, deletes_missing).map_err(exception)? {
+        match effect {
+            Effect::Delete => deletes.push(id.to_owned()),
+            Effect::Write { keeps_fields, records } => {
+                let none = || py.None().into_bound(py);
+                let empty = || (PyString::new(py, id), 0, none(), none(), none(), PyDict::new(py));
+                let row = stored.remove(id).filter(|_| keeps_fields).unwrap_or_else(empty);
+                upserts.push(records.into_iter().try_fold(row, update)?);
+            }
+        }
+    }
+    Ok((upserts, deletes))
+}
+
+/// Replaces the fields that a record has.
+fn update<'py>(row: Row<'py>, LogRecord { seq_id, record, .. }: &LogRecord) -> PyResult<Row<'py>> {
+    let (id, _, vector, document, uri, entries) = row;
+    let py = id.py();
+    let text = |text: Option<&str>, stored| text.map_or(stored, |text| PyString::new(py, text).into_any());
+    for (key, value) in record.metadata().iter().flat_map(|metadata| metadata.iter()) {
+        if !value.is_null() {
+            entries.set_item(key, metadata::to_value(py, &value.to_value())?)?;
+        } else if entries.contains(key)? {
+            entries.del_item(key)?;
+        }
+    }
+    let vector = embedding(py, record)?.unwrap_or(vector);
+    Ok((id, seq_id.0, vector, text(record.document(), document), text(record.uri(), uri), entries))
+}
