@@ -20,6 +20,8 @@ from ._native import Records
 from .errors import InvalidArgumentError
 
 _PART_ROWS = 64
+_CHUNK_ROWS = 16_384
+"""A chunk of an Arrow column of lists has fewer than 2**31 numbers."""
 
 
 def scalar(value: Any) -> bool | int | float | str | None:
@@ -101,23 +103,35 @@ def to_arrow(records: Records) -> Any:
         pa = import_module("pyarrow")
     except ImportError as error:
         raise ImportError("Records.to_arrow requires pyarrow; run pip install pyarrow") from error
-    vectors = [record.embedding for record in records]
-    # A mixture of float32 and int32 is promoted to float64, which holds both exactly.
-    dtype = np.result_type(*{row.dtype for row in vectors if row is not None} or [np.dtype(np.float32)])
-    rows = [None if row is None else np.require(row, dtype, "A") for row in vectors]
-    metadatas = [None if entry is None else json.dumps(entry, default=asdict) for entry in records.metadatas]
+    encode = json.JSONEncoder(default=asdict, check_circular=False).encode
+    metadatas = [None if entry is None else encode(entry) for entry in records.metadatas]
     columns = {
         "seq_id": pa.array(records.seq_ids),
         "log_offset": pa.array(records.log_offsets),
         "time": pa.array(records.unix_micros, pa.timestamp("us", "UTC")),
         "id": pa.array(records.ids, pa.string()),
         "operation": pa.array(records.operations, pa.string()),
-        "embedding": pa.array(rows, pa.list_(pa.from_numpy_dtype(dtype))),
+        "embedding": _to_lists(pa, [record.embedding for record in records]),
         "document": pa.array(records.documents, pa.string()),
         "uri": pa.array(records.uris, pa.string()),
         "metadata": pa.array(metadatas, pa.string()),
     }
     return pa.table(columns)
+
+
+def _to_lists(pa: Any, vectors: list[npt.NDArray[Any] | None]) -> Any:
+    """Return an Arrow column of lists, whose numbers are copied once."""
+    # A mixture of float32 and int32 is promoted to float64, which holds both exactly.
+    dtype = np.result_type(*{row.dtype for row in vectors if row is not None} or [np.dtype(np.float32)])
+    chunks = []
+    for start in range(0, len(vectors), _CHUNK_ROWS):
+        rows = vectors[start : start + _CHUNK_ROWS]
+        offsets = pa.array(np.cumsum([0, *(0 if row is None else len(row) for row in rows)]), pa.int32())
+        numbers = np.concatenate([np.empty(0, dtype), *(row for row in rows if row is not None)])
+        chunks.append(
+            pa.ListArray.from_arrays(offsets, numbers, mask=pa.array([row is None for row in rows]))
+        )
+    return pa.chunked_array(chunks, pa.list_(pa.from_numpy_dtype(dtype)))
 
 
 def _numbers(name: str, value: Any) -> npt.NDArray[Any]:
