@@ -1,7 +1,9 @@
 """Collections that share a commit or a call of the model. ``stores.py`` runs ``TestGroupCommit`` on the other stores."""
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -56,6 +58,25 @@ def test_items_are_not_tried_alone_in_an_outage():
 
     assert all(isinstance(outcome, OSError) for outcome in call_together(run, range(32)))
     assert sizes == [32, 0]
+
+
+def test_slow_model_gets_each_text_once_and_four_calls_at_a_time(monkeypatch):
+    def embed(texts):
+        calls.append(texts)
+        assert slots.acquire(blocking=False)
+        time.sleep(0.1)
+        slots.release()
+        return [embedding(1)] * len(texts)
+
+    calls, slots = [], threading.Semaphore(4)
+    # Only the first call takes time on this clock, so no other one is slower than it.
+    monkeypatch.setattr(_model, "time", SimpleNamespace(monotonic=lambda: min(len(calls), 1)))
+    monkeypatch.setattr(_model, "_PATIENCE_SECONDS", 0.01)
+    model = _model.Model(embed, 384)
+    model.embed_documents(["first"])
+    with ThreadPoolExecutor(len(TENANTS)) as threads:
+        list(threads.map(model.embed_documents, [[tenant] for tenant in TENANTS]))
+    assert sorted(text for texts in calls[1:] for text in texts) == sorted(TENANTS)
 
 
 class TestGroupCommit:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from inspect import iscoroutinefunction
@@ -23,7 +24,9 @@ Vectors = npt.NDArray[np.float32]
 _MAX_SHARED_TEXTS = 32
 _MAX_CALLS = 4
 _PATIENCE_SECONDS = 10.0
-"""How long a call may hold up other collections. The model has no timeout that we know of, and may hang on one text."""
+"""How long a call may at least hold up other collections. The model has no timeout that we know of, and may hang on one text."""
+_HUNG_FACTOR = 4
+"""How many times as long as the last one a call must also take to count as hung. A slow model would otherwise get each text twice."""
 
 
 class Model:
@@ -38,6 +41,8 @@ class Model:
         self._dimensions = dimensions
         self._queues: dict[int, Combiner[list[str], Future[Vectors] | None]] = {}
         """The queue of each process. A forked child has none of the threads that are in its parent's."""
+        self._last_call = 0.0, 1
+        """The seconds and the number of texts of the last call for documents that has succeeded."""
 
     def embed(self, texts: list[str]) -> Vectors:
         """Call the model at once, on this thread."""
@@ -57,8 +62,9 @@ class Model:
 
     def embed_documents(self, texts: list[str]) -> Vectors:
         """Embed the texts of one collection. They share a call with those of others, and get their own if that fails or hangs."""
-        new_queue = Combiner(self._call, max_size=_MAX_SHARED_TEXTS, concurrency=_MAX_CALLS)
-        queue = self._queues.setdefault(os.getpid(), new_queue)
+        queue = self._queues.get(os.getpid()) or self._queues.setdefault(
+            os.getpid(), Combiner(self._call, max_size=_MAX_SHARED_TEXTS, concurrency=_MAX_CALLS)
+        )
         size = len(texts)
         while (result := queue(texts, size)) is None:
             size = _MAX_SHARED_TEXTS
@@ -67,15 +73,24 @@ class Model:
     def _call(self, lists: list[list[str]]) -> list[Future[Vectors] | None]:
         """Return the result of each list, which may be unfinished, or ``None`` if it needs a call of its own."""
         call: Future[Vectors] = Future()
+        all_texts = [text for texts in lists for text in texts]
+        start = time.monotonic()
 
         def run() -> None:
             try:
-                call.set_result(self.embed([text for texts in lists for text in texts]))
+                vectors = self.embed(all_texts)
+                self._last_call = time.monotonic() - start, len(all_texts)
+                call.set_result(vectors)
             except BaseException as error:  # noqa: BLE001 - The collection's thread raises it.
                 call.set_exception(error)
 
+        def is_hung() -> bool:
+            seconds, texts = self._last_call
+            return time.monotonic() - start > _HUNG_FACTOR * seconds * max(1, len(all_texts) / texts)
+
         threading.Thread(target=run, name="stratalog-model", daemon=True).start()
-        wait([call], _PATIENCE_SECONDS)
+        while not (wait([call], _PATIENCE_SECONDS).done or is_hung()):
+            pass
         if len(lists) == 1:
             return [call]
         if not call.done() or call.exception():
