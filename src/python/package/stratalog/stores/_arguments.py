@@ -19,13 +19,19 @@ def positive_integer(name: str, value: int) -> int:
     return int(value)
 
 
-def to_vector(embedding: npt.ArrayLike, dimensions: int) -> Vector:
-    """Convert an embedding, or raise ``InvalidArgumentError`` if it does not fit the table."""
+def to_shape(embedding: npt.ArrayLike, dimensions: int) -> Vector:
+    """Like ``to_vector``, for an embedding whose numbers have been checked."""
     vector = np.asarray(embedding, np.float32)
     if vector.shape != (dimensions,):
         raise InvalidArgumentError(
             f"the store needs vectors with {dimensions} dimensions, but got the shape {vector.shape}"
         )
+    return vector
+
+
+def to_vector(embedding: npt.ArrayLike, dimensions: int) -> Vector:
+    """Convert an embedding, or raise ``InvalidArgumentError`` if it does not fit the table."""
+    vector = to_shape(embedding, dimensions)
     if np.vdot(vector, vector) < math.inf:
         return vector
     if not np.isfinite(vector).all():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from queue import SimpleQueue
 from typing import Generic, TypeVar
 
 from ..errors import PermanentError
@@ -14,12 +14,12 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-@dataclass(eq=False)
 class _Request(Generic[T, R]):
-    item: T
-    size: int
-    changed: threading.Condition
-    outcome: list[R | BaseException] = field(default_factory=list)
+    def __init__(self, item: T, size: int) -> None:
+        self.item, self.size = item, size
+        self.outcome: list[R | BaseException] = []
+        self.changed: SimpleQueue[None] = SimpleQueue()
+        """Unlike a condition, this lets a thread go on without the combiner's lock, which its whole group would contend for."""
 
 
 class Combiner(Generic[T, R]):
@@ -43,7 +43,7 @@ class Combiner(Generic[T, R]):
         self._free_turns = concurrency
 
     def __call__(self, item: T, size: int = 1) -> R:
-        request: _Request[T, R] = _Request(item, size, threading.Condition(self._lock))
+        request: _Request[T, R] = _Request(item, size)
         if group := self._wait(request):
             try:
                 self._settle(group)
@@ -60,29 +60,38 @@ class Combiner(Generic[T, R]):
 
     def _wait(self, request: _Request[T, R]) -> list[_Request[T, R]]:
         """Wait until another thread has served the request, or return the group for which this one has to call."""
-        with self._lock:
-            self._waiting.append(request)
-            try:
-                while not (self._free_turns and self._waiting and self._waiting[0] is request):
-                    if request.outcome:
-                        return []
-                    request.changed.wait()
-                self._free_turns -= 1
-                group, room = [self._waiting.popleft()], self._max_size - request.size
-                while self._waiting and self._waiting[0].size <= room:
-                    room -= self._waiting[0].size
-                    group.append(self._waiting.popleft())
-                return group
-            except BaseException:  # A signal has interrupted the main thread.
+        try:
+            with self._lock:
+                self._waiting.append(request)
+                self._wake_next()
+            while True:
+                request.changed.get()
+                if request.outcome:
+                    return []
+                if group := self._take_turn(request):
+                    return group
+        except BaseException:  # A signal has interrupted the main thread.
+            with self._lock:
                 if request in self._waiting:
                     self._waiting.remove(request)
-                raise
-            finally:
                 self._wake_next()
+            raise
+
+    def _take_turn(self, request: _Request[T, R]) -> list[_Request[T, R]]:
+        with self._lock:
+            if not (self._free_turns and self._waiting and self._waiting[0] is request):
+                return []
+            self._free_turns -= 1
+            group, room = [self._waiting.popleft()], self._max_size - request.size
+            while self._waiting and self._waiting[0].size <= room:
+                room -= self._waiting[0].size
+                group.append(self._waiting.popleft())
+            self._wake_next()
+            return group
 
     def _wake_next(self) -> None:
         if self._free_turns and self._waiting:
-            self._waiting[0].changed.notify()
+            self._waiting[0].changed.put(None)
 
     def _settle(self, group: list[_Request[T, R]]) -> None:
         """Give each request its outcome, or raise the error of an outage."""
@@ -101,7 +110,6 @@ class Combiner(Generic[T, R]):
         self._settle(group[len(group) // 2 :])
 
     def _finish(self, requests: list[_Request[T, R]], outcome: R | BaseException) -> None:
-        with self._lock:
-            for request in requests:
-                request.outcome.append(outcome)
-                request.changed.notify()
+        for request in requests:
+            request.outcome.append(outcome)
+            request.changed.put(None)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from ..errors import ConflictError
 from ..rows import Changes, Row
-from ._arguments import to_vector
+from ._arguments import to_shape
 from ._combiner import Combiner
 from ._model import Embed
 from ._vector_store import Distance, VectorStore
@@ -97,7 +97,7 @@ class Block:
         dimensions = self._store._dimensions
         upserts = {
             id: Row(
-                id, seq_id, None if vector is None else to_vector(vector, dimensions), document, uri, metadata
+                id, seq_id, None if vector is None else to_shape(vector, dimensions), document, uri, metadata
             )
             for id, seq_id, vector, document, uri, metadata in changes.upserts
         }

@@ -10,7 +10,7 @@ import os
 import re
 import weakref
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from ..errors import InvalidArgumentError, TimedOutError
@@ -39,9 +39,8 @@ _CONNECTION_DEFAULTS = {
 }
 
 # Behind PgBouncer, a setting must not outlive its transaction. Every value of `synchronous_commit` but `off` is durable.
-_BEGIN = """select set_config('statement_timeout', %(timeout)s, true),
-    set_config('idle_in_transaction_session_timeout', %(timeout)s, true),
-    case current_setting('synchronous_commit') when 'off' then set_config('synchronous_commit', 'on', true) end"""
+_BEGIN = """begin; set local statement_timeout = {0}; set local idle_in_transaction_session_timeout = {0};"""
+_DURABLE = """select set_config('synchronous_commit', 'on', true) where current_setting('synchronous_commit') = 'off'"""
 
 _SPLIT_PASSWORD = re.compile(r"\w+://[^?/@]*[/@][^?]*@")
 """A bare ``@`` or ``/`` in a password moves a part of it into the host or the port, which the driver's errors quote."""
@@ -83,8 +82,13 @@ class Pool:
         _INHERITED.append(self)
         return Pool(self.conninfo, self._timeout)
 
-    def run(self, work: Callable[[psycopg.Cursor[Any]], T], *, writes: bool = False) -> T:
-        """Run ``work`` within the timeout. If it writes, it has a durable transaction. Otherwise it may be run again."""
+    def run(self, work: Callable[[psycopg.Cursor[Any]], T], *, writes: bool = False, settings: str = "") -> T:
+        """Run ``work`` in a transaction, within the timeout. If it writes, that is durable. Otherwise it may be run again.
+
+        Args:
+            settings: Statements that share the round trip which begins the transaction.
+        """
+        begin = _BEGIN.format(math.ceil(self._timeout * 1000)) + (_DURABLE if writes else settings)
         # A restart of the server breaks every idle connection, which shows only when that is used.
         retries = self._pool.max_size
         while True:
@@ -93,17 +97,14 @@ class Pool:
                 self._pool.connection() as connection,
                 self._watchdog.watch(connection.fileno()) as has_expired,
             ):
-                # A read then takes one round trip instead of three.
                 was_autocommit, connection.autocommit = connection.autocommit, True
                 try:
-                    with (
-                        connection.transaction() if writes else nullcontext(),
-                        connection.cursor(binary=True, row_factory=tuple_row) as cursor,
-                    ):
-                        if writes:
-                            cursor.execute(_BEGIN, {"timeout": f"{math.ceil(self._timeout * 1000)}ms"})
-                            has_written = True
-                        return work(cursor)
+                    with connection.cursor(row_factory=tuple_row) as cursor:
+                        cursor.execute(begin, prepare=False)
+                        has_written, cursor.format = writes, psycopg.pq.Format.BINARY
+                        result = work(cursor)
+                    connection.commit()
+                    return result
                 except psycopg.errors.ReadOnlySqlTransaction:
                     connection.close()  # The pool then connects again, and may find the new primary.
                     raise
@@ -117,7 +118,8 @@ class Pool:
                         raise
                     retries -= 1
                 finally:
-                    if connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE:
+                    with suppress(psycopg.Error):  # The pool discards a connection that is broken.
+                        connection.rollback()
                         connection.autocommit = was_autocommit
 
 

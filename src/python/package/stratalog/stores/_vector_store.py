@@ -25,8 +25,8 @@ from ._protocol import StoredCollection
 Distance = Literal["cosine", "l2", "inner_product"]
 """How a search compares vectors: by one minus their cosine, their Euclidean distance, or their negated inner product."""
 
-_ENCODER = json.JSONEncoder(default=vars)
-_STANDARD_ENCODER = json.JSONEncoder(allow_nan=False, default=vars)
+_ENCODER = json.JSONEncoder(check_circular=False, default=vars)
+_STANDARD_ENCODER = json.JSONEncoder(allow_nan=False, check_circular=False, default=vars)
 
 
 class Match(NamedTuple):
@@ -177,10 +177,10 @@ def to_json(value: object) -> str:
     return _ENCODER.encode(value)
 
 
-def check_standard_json(metadata: object) -> None:
-    """Raise ``PermanentError`` for the values that Python's JSON has and the standard lacks."""
+def check_standard_json(metadata: object) -> str:
+    """Like ``to_json``, but raise ``PermanentError`` for the values that Python's JSON has and the standard lacks."""
     try:
-        _STANDARD_ENCODER.encode(metadata)
+        return _STANDARD_ENCODER.encode(metadata)
     except ValueError:
         raise PermanentError("the metadata must not contain NaN or infinity") from None
 

@@ -9,6 +9,7 @@ import json
 import math
 import os
 import struct
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, Self, TypeVar
 
@@ -35,8 +36,10 @@ T = TypeVar("T")
 
 _MAX_EXACT_ROWS = 20_000
 """The size up to which a collection is searched exactly. The shared index misses many rows of a small one."""
-_MIN_CANDIDATES = 200
-"""The width of a search in the index. pgvector's default is 40, and its maximum is 1,000."""
+_LARGE_SECONDS = 10
+"""How long a collection stays large without being counted again, which takes as long as a search in the index."""
+_SEARCH_SETTINGS = "set local hnsw.iterative_scan = strict_order; set local hnsw.ef_search = 200"
+"""The second is the width of a search in the index. pgvector's default is 40, and its maximum is 1,000."""
 _MAX_ID_BYTES = 2000
 """An entry of a B-tree index has at most 2,704 bytes."""
 _MAX_INDEXED_DIMENSIONS = 2000
@@ -99,6 +102,7 @@ class PgVector(GroupedStore):
         if not 0 < timeout < math.inf:
             raise InvalidArgumentError(f"timeout: expected a positive number of seconds, found {timeout!r}")
         self._name = ".".join(f'"{part}"' for part in table.split("."))
+        self._large_until: dict[str, float] = {}
         self._pool = Pool(database, timeout)
         self._create_queues(self._pool.writers)
         try:
@@ -130,8 +134,7 @@ class PgVector(GroupedStore):
             raise PermanentError(f"an ID must have at most {_MAX_ID_BYTES} bytes, and must not contain NUL")
 
     def _check_fields(self, record: LogRecord) -> None:
-        check_standard_json(record.metadata)
-        without_backslashes = to_json([record.document, record.uri, record.metadata]).replace(r"\\", "")
+        without_backslashes = check_standard_json([record.document, record.uri, record.metadata]).replace(r"\\", "")
         if r"\u0000" in without_backslashes:
             raise PermanentError("a text must not contain NUL")
 
@@ -202,9 +205,13 @@ class PgVector(GroupedStore):
 
     def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
         distance = f"(embedding {_OPERATORS[self._distance]} %b::vector)"
-        prepare = f"""select count(*) > {_MAX_EXACT_ROWS}, set_config('hnsw.iterative_scan', 'strict_order', true),
-            set_config('hnsw.ef_search', '{_MIN_CANDIDATES}', true)
-            from (select from {self._name} where collection = %s and id is not null limit {_MAX_EXACT_ROWS + 1}) first_rows"""
+        count = f"""select from {self._name} where collection = %s and id is not null offset {_MAX_EXACT_ROWS} limit 1"""
+
+        def is_large(cursor: psycopg.Cursor[Any]) -> bool:
+            now = time.monotonic()
+            if self._large_until.get(collection, now) <= now and cursor.execute(count, [collection]).rowcount:
+                self._large_until[collection] = now + _LARGE_SECONDS
+            return self._large_until.get(collection, now) > now
 
         def search(cursor: psycopg.Cursor[Any]) -> list[Match]:
             def select(distance: str) -> list[Match]:
@@ -214,17 +221,15 @@ class PgVector(GroupedStore):
                 return [Match(*values) for values in cursor]
 
             cursor.adapters.register_dumper(_Encoded, _EncodedDumper)
-            with cursor.connection.transaction():
-                [(is_large, *_)] = cursor.execute(prepare, [collection])
-                matches = select(distance) if is_large else []
-                if len(matches) == limit and not math.isnan(matches[-1].distance):
-                    return matches
-                # The server cannot use the vector index for this expression. The cosine of a zero vector is NaN.
-                return select(f"coalesce(nullif({distance}, 'NaN'), 1)")
+            matches = select(distance) if is_large(cursor) else []
+            if len(matches) == limit and not math.isnan(matches[-1].distance):
+                return matches
+            # The server cannot use the vector index for this expression. The cosine of a zero vector is NaN.
+            return select(f"coalesce(nullif({distance}, 'NaN'), 1)")
 
-        return self._read(search)
+        return self._read(search, _SEARCH_SETTINGS)
 
-    def _read(self, read: Callable[[psycopg.Cursor[Any]], list[T]]) -> list[T]:
+    def _read(self, read: Callable[[psycopg.Cursor[Any]], list[T]], settings: str = "") -> list[T]:
         """Return the results of ``read``, or none if the table is missing."""
 
         def work(cursor: psycopg.Cursor[Any]) -> list[T]:
@@ -232,7 +237,7 @@ class PgVector(GroupedStore):
             return read(cursor)
 
         try:
-            return self._pool.run(work)
+            return self._pool.run(work, settings=settings)
         except psycopg.errors.UndefinedTable:
             return []
 
