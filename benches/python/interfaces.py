@@ -1,0 +1,179 @@
+"""Times the command line, asyncio and Arrow against the alternative that their users have.
+
+    python benches/python/interfaces.py target/release
+
+The directory has ``stratalog`` with the feature ``remote``, and ``stratalogd``. A ratio is the alternative's time over ours. This
+needs pyarrow.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import csv
+import gzip
+import json
+import random
+import socket
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow.parquet
+import stratalog
+
+SAMPLE = Path(__file__).parents[2] / "tests/data/debian-packages-minilm-1000.jsonl.gz"
+TENANTS = 64
+
+Pair = tuple[Callable[[], object], Callable[[], object]]
+"""Our way to do something, and the alternative."""
+
+
+class Bench:
+    def __init__(self, programs: Path, scale: float, directory: Path) -> None:
+        self.programs, self.scale, self.directory = programs, scale, directory
+        with gzip.open(SAMPLE) as lines:
+            self.sample = [json.loads(line) for line in lines]
+
+    def records(self, count: int) -> list[dict[str, Any]]:
+        sample = [
+            item | {"operation": "upsert", "embedding": np.float32(item["embedding"])} for item in self.sample
+        ]
+        return [sample[n % len(sample)] | {"id": str(n)} for n in range(round(count * self.scale))]
+
+    def command(self, *arguments: object) -> None:
+        command = [self.programs / "stratalog", *map(str, arguments)]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+    @contextmanager
+    def service(self) -> Iterator[tuple[str, stratalog.Ingest]]:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            address = f"127.0.0.1:{listener.getsockname()[1]}"
+        program, log = self.programs / "stratalogd", self.directory / "log"
+        stratalog.Ingest.open(log).close()
+        command = [program, "--dir", log, "--listen", address]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
+            try:
+                with stratalog.connect(f"http://{address}") as ingest:
+                    yield f"http://{address}", ingest
+            finally:
+                server.terminate()
+
+
+def append_async(ingest: stratalog.Ingest, records: list[Any], tenants: int = TENANTS) -> None:
+    async def produce(task: int) -> None:
+        for n in range(task, len(records), TENANTS):
+            await ingest.collection(f"tenant {n % tenants}").append_async([records[n]])
+
+    async def produce_all() -> None:
+        await asyncio.gather(*map(produce, range(TENANTS)))
+
+    asyncio.run(produce_all())
+
+
+@contextmanager
+def cat(bench: Bench) -> Iterator[Pair]:
+    """``cat`` of 10,000 collections through the service, against the same on its directory."""
+    records = bench.records(40_000)
+    with bench.service() as (url, ingest):
+        append_async(ingest, records, len(records) // 4)
+        yield (
+            lambda: bench.command("cat", "--log", url, "--fields", "id"),
+            lambda: bench.command("cat", "--log", bench.directory / "log", "--fields", "id"),
+        )
+
+
+@contextmanager
+def ingest(bench: Bench) -> Iterator[Pair]:
+    """``ingest`` of 64 interleaved tenants through the service, against ``append_async``."""
+    records, file = bench.records(6400), bench.directory / "input.jsonl"
+    with file.open("w") as lines:
+        for n, record in enumerate(records):
+            fields = {"collection": f"tenant {n % TENANTS}", "operation": "UPSERT"}
+            print(json.dumps(bench.sample[n % len(bench.sample)] | fields | {"id": record["id"]}), file=lines)
+    with bench.service() as (url, remote):
+        yield lambda: bench.command("ingest", "--log", url, file), lambda: append_async(remote, records)
+
+
+@contextmanager
+def tasks(bench: Bench) -> Iterator[Pair]:
+    """``append_async`` from 64 tasks, against ``append`` from 64 threads."""
+
+    def produce(thread: int) -> None:
+        for record in records[thread::TENANTS]:
+            log.collection(f"tenant {thread}").append([record])
+
+    records = bench.records(6400)
+    with stratalog.Ingest.open(bench.directory / "log") as log, ThreadPoolExecutor(TENANTS) as threads:
+        yield lambda: append_async(log, records), lambda: list(threads.map(produce, range(TENANTS)))
+
+
+def arrow_pair(bench: Bench, log: stratalog.Ingest) -> Pair:
+    def read() -> Any:
+        return pyarrow.concat_tables(batch.to_arrow() for batch in log.collection("a").read_batches())
+
+    records, file = bench.records(20_000), bench.directory / "table.parquet"
+    for start in range(0, len(records), 500):
+        log.collection("a").append(records[start : start + 500])
+    pyarrow.parquet.write_table(read(), file)
+    return read, lambda: pyarrow.parquet.read_table(file)
+
+
+@contextmanager
+def arrow(bench: Bench) -> Iterator[Pair]:
+    """``to_arrow`` of a collection, against reading the same table from Parquet."""
+    with stratalog.Ingest.open(bench.directory / "log") as log:
+        yield arrow_pair(bench, log)
+
+
+@contextmanager
+def remote_arrow(bench: Bench) -> Iterator[Pair]:
+    """The same through the service."""
+    with bench.service() as (_, remote):
+        yield arrow_pair(bench, remote)
+
+
+WORKLOADS = {workload.__name__: workload for workload in [cat, ingest, tasks, arrow, remote_arrow]}
+
+
+def seconds(call: Callable[[], object]) -> float:
+    start = time.perf_counter()
+    call()
+    return time.perf_counter() - start
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("programs", type=Path)
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--scale", type=float, default=1, help="multiplies the numbers of records")
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--csv", type=Path, help="append the seconds of each round to this file")
+    args = parser.parse_args()
+    print("| Workload | Ours, ms | Alternative, ms | Ratio | Range |\n|---|--:|--:|--:|---|")
+    for name in args.workloads:
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            WORKLOADS[name](Bench(args.programs, args.scale, Path(directory))) as pair,
+        ):
+            orders = (random.sample([0, 1], 2) for _ in range(args.rounds))
+            rounds = [{index: seconds(pair[index]) for index in order} for order in orders]
+        ours, theirs = (1000 * statistics.median(times[index] for times in rounds) for index in [0, 1])
+        ratios = sorted(times[1] / times[0] for times in rounds)
+        spread = f"{statistics.median(ratios):.2f} | {ratios[0]:.2f} to {ratios[-1]:.2f}"
+        print(f"| {name} | {ours:,.1f} | {theirs:,.1f} | {spread} |", flush=True)
+        if args.csv:
+            with args.csv.open("a", newline="") as file:
+                rows = ([name, args.scale, f"{times[0]:.6f}", f"{times[1]:.6f}"] for times in rounds)
+                csv.writer(file, lineterminator="\n").writerows(rows)
+
+
+if __name__ == "__main__":
+    main()
