@@ -229,6 +229,64 @@ fn kept_deletion_leaves_no_field_of_a_row_that_is_written_again() {
 }
 
 #[test]
+fn kept_deletion_reaches_other_stores_and_spares_the_rows_of_a_successor() {
+    let (ingest, stores) = (Ingest::ephemeral().unwrap(), [true, false].map(MemoryStore::new));
+    ingest
+        .submit_embeddings("a", &["w", "x", "y"].map(|id| OperationRecord::upsert(id).document("secret")))
+        .unwrap();
+    let older = restored(&ingest);
+    ingest.delete_log("a").unwrap();
+    ingest
+        .submit_embeddings("a", &["x", "y", "z"].map(|id| OperationRecord::upsert(id).document("kept")))
+        .unwrap();
+    let cursors = || stores.iter().zip(["c", "d"]);
+    cursors().for_each(|(store, cursor)| drop(settled(&ingest, store, cursor)));
+    older.submit_embedding("a", &OperationRecord::upsert("y").uri("new")).unwrap();
+
+    for (store, cursor) in cursors() {
+        let feed = settled(&older, store, FeedOptions::new(cursor).max_batch_records(1));
+        assert_eq!(feed.keep(["a"]).unwrap(), 1);
+        feed.wait_for("a", append(&older, "a", cursor), TIMEOUT).unwrap();
+        let rows = store.table("a").rows;
+        assert!(["x", "y", "z"].iter().all(|id| rows[*id].document.as_deref() == Some("kept")), "{rows:?}");
+        assert!(rows["y"].uri.is_some() && !rows.contains_key("w"), "{rows:?}");
+    }
+    let other = MemoryStore::new(true);
+    drop(settled(&older, &other, "other"));
+    let y = &other.table("a").rows["y"];
+    assert_eq!((other.ids("a"), y.uri.as_deref()), ("cdy".to_owned(), Some("new")));
+    assert!(y.document.is_none() && y.metadata.is_empty(), "{y:?}");
+}
+
+#[test]
+fn deletion_is_kept_beside_a_busy_producer() {
+    let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
+    let records = Vec::from_iter((0..3000).map(|n| OperationRecord::upsert(format!("old {n}"))));
+    ingest.submit_embeddings("a", &records).unwrap();
+    let older = restored(&ingest);
+    ingest.delete_log("a").unwrap();
+    drop(settled(&ingest, &store, "c"));
+
+    let (feed, is_done) = (settled(&older, &store, "c"), AtomicBool::new(false));
+    let kept = std::thread::scope(|scope| {
+        let first = append(&older, "a", "n");
+        scope.spawn(|| {
+            while !is_done.load(Ordering::SeqCst) {
+                append(&older, "a", "n");
+            }
+        });
+        wait_until("the producer runs", || older.collection("a").stats().unwrap().last_seq_id > first);
+        let kept = feed.keep(["a"]);
+        is_done.store(true, Ordering::SeqCst);
+        kept
+    });
+    assert_eq!(kept.unwrap(), 1);
+    let other = MemoryStore::new(true);
+    drop(settled(&older, &other, "other"));
+    assert_eq!(other.ids("a"), "n");
+}
+
+#[test]
 fn store_that_is_newer_than_a_deletion_notices_its_loss() {
     let (ingest, store) = (Ingest::ephemeral().unwrap(), MemoryStore::new(true));
     append(&ingest, "a", "x");

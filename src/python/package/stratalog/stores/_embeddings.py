@@ -22,6 +22,8 @@ class WithEmbeddings:
     * ``embed`` receives the documents of a batch that are new or have changed. Collections with few of them share a call, of up to
       32 texts. Four calls run at once. One that takes over ten seconds, and four times as long as the last one, counts as hung. It
       then leaves room for another, and the collections that shared it each get their own.
+    * A collection occupies one of the log's ``max_callback_threads`` while it waits for the model. If all of them do, even a
+      deletion has to wait.
     * A row whose document is missing or empty has no embedding.
     * If ``embed`` raises an exception, or returns NaN, or vectors of the wrong number or length, the batch is retried
       as in an outage. It may raise ``PermanentError`` for a text that the model can never accept.

@@ -6,7 +6,9 @@ use super::extent::Extent;
 use super::position::RecordId;
 use super::reports::Reports;
 use crate::batch::AppendOptions;
-use crate::ingest::{Collection, Embedding, Ingest, LogRecord, Operation, OperationRecord, Row, materialize};
+use crate::ingest::{
+    Collection, Embedding, Ingest, LogRecord, MetadataValue, Operation, OperationRecord, Row, materialize,
+};
 use crate::{CollectionKey, Condition, Error, ErrorKind, LogOffset, Result, StreamId};
 
 /// The ID of the record at which `keep` anchors a collection's rows.
@@ -16,8 +18,17 @@ const REVIEW_CURSOR: &str = "review";
 /// The key of the metadata that marks a dead letter, and names its feed.
 const LETTER_KEY: &str = "stratalog:cursor";
 const MAX_TEXT_CHARACTERS: usize = 1000;
-/// The number of deletes in one batch.
-const MAX_DELETES: usize = 256;
+/// The key of the metadata that marks a record of [`delete_rows`]. Its value is null, so no row gets it.
+const REPAIR_KEY: &str = ANCHOR_ID;
+/// The number of such records in one batch.
+const MAX_REPAIRS: usize = 256;
+/// How often in a row a producer may write one of their IDs first.
+const MAX_CONFLICTS: u32 = 32;
+
+/// Returns whether any feed has appended the record to repeat a deletion that the log had lost.
+pub(super) fn is_repair(LogRecord { record, .. }: &LogRecord) -> bool {
+    record.metadata().is_some_and(|metadata| metadata.get(REPAIR_KEY).is_some())
+}
 
 /// Returns whether any feed has appended the record as an anchor.
 pub(super) fn is_anchor(LogRecord { record, .. }: &LogRecord) -> bool {
@@ -55,41 +66,65 @@ pub(super) fn new_anchor(ingest: &Ingest, extent: &Extent, lost: RecordId) -> Re
 /// Deleting the collection would also remove its newer records. And if this is the wrong log, it would destroy data.
 pub(super) fn delete_rows(ingest: &Ingest, extent: &Extent, through: LogOffset) -> Result<()> {
     let collection = ingest.collection(extent.id());
-    let mut next = extent.last.offset.next();
-    let mut revived = BTreeMap::<_, Vec<LogRecord>>::new();
-    for entry in collection.read_offsets(extent.purged.offset.next()..next)? {
-        let entry = entry?;
-        let id = entry.record.id().to_owned();
-        match entry.record.operation() {
-            Operation::Delete => _ = revived.remove(&id),
-            _ if entry.log_offset > through => _ = revived.entry(id).and_modify(|newer| newer.push(entry)),
-            Operation::Add | Operation::Upsert => _ = revived.insert(id, Vec::new()),
-            _ => {}
+    let mut revived = Revived::new();
+    let (mut since, mut conflicts) = (extent.purged.offset, 0);
+    loop {
+        for entry in collection.read_offsets(since.next()..collection.next_log_offset()?)? {
+            let entry = entry?;
+            since = entry.log_offset;
+            let id = entry.record.id().to_owned();
+            match entry.record.operation() {
+                Operation::Delete => _ = revived.remove(&id),
+                _ if since > through => _ = revived.entry(id).and_modify(|newer| newer.push(entry)),
+                Operation::Add | Operation::Upsert => _ = revived.insert(id, Vec::new()),
+                _ => {}
+            }
+        }
+        let batch = next_repairs(&revived, MAX_REPAIRS.min(ingest.max_batch_size()))?;
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let ids = Vec::from_iter(batch.iter().map(|record| record.id.clone()));
+        let condition = Some(Condition::NoneWritten { ids: ids.clone(), since });
+        let options = AppendOptions { condition, is_expendable: true, ..AppendOptions::default() };
+        match collection.append((&batch[..], &options)) {
+            Ok(_) => {
+                conflicts = 0;
+                ids.iter().for_each(|id| _ = revived.remove(id));
+            }
+            Err(Error::IdConflict { .. }) if conflicts < MAX_CONFLICTS => conflicts += 1,
+            Err(error) => return Err(error),
         }
     }
+}
+
+/// The ID of each row that has come back, with the newer records that have that ID.
+type Revived = BTreeMap<String, Vec<LogRecord>>;
+
+/// Returns a batch of up to `max_records` that repairs the first rows.
+fn next_repairs(revived: &Revived, max_records: usize) -> Result<Vec<OperationRecord>> {
     let mut batch = Vec::new();
-    while let Some((id, newer)) = revived.pop_first() {
+    for (id, newer) in revived {
         // The upsert is in the batch of its delete, so that no failure separates them. It may be large, and ends that batch.
         batch.push(OperationRecord::delete(id));
-        batch.extend(materialize(&newer, [])?.upserts.into_iter().map(upsert));
-        if !newer.is_empty()
-            || revived.is_empty()
-            || batch.len() + 2 > MAX_DELETES.min(ingest.max_batch_size())
-        {
-            let condition = Some(Condition::NextOffset(next));
-            let options = AppendOptions { condition, is_expendable: true, ..AppendOptions::default() };
-            collection.append((&batch[..], &options))?;
-            next = LogOffset(next.0 + batch.len() as u64);
-            batch.clear();
+        batch.extend(materialize(newer, [])?.upserts.into_iter().map(upsert));
+        if !newer.is_empty() || batch.len() + 2 > max_records {
+            break;
         }
     }
-    Ok(())
+    Ok(batch.into_iter().map(|record| record.metadata_entry(REPAIR_KEY, MetadataValue::Null)).collect())
 }
 
 fn upsert(Row { id, embedding, document, uri, metadata, .. }: Row) -> OperationRecord {
     let encoding = embedding.as_ref().map(Embedding::encoding);
-    let metadata = (!metadata.is_empty()).then_some(metadata);
-    OperationRecord { embedding, encoding, document, uri, metadata, ..OperationRecord::upsert(id) }
+    OperationRecord {
+        embedding,
+        encoding,
+        document,
+        uri,
+        metadata: Some(metadata),
+        ..OperationRecord::upsert(id)
+    }
 }
 
 /// The collection that receives the dead letters of a feed.
