@@ -49,11 +49,28 @@ _LABEL = "a11c011e-c710-4a11-8a11-5f3b9d27e640"
 # The keys in a collection's metadata.
 _POSITION = "stratalog:position"
 _SHAPE = "stratalog:shape"
+_IS_NEW = "stratalog:is_new"
+"""Present until the collection has had rows. During its first upsert, Chroma fails as it does if the index is lost."""
 
 # The keys in a row's metadata.
 _HAS_EMBEDDING = "stratalog:has_embedding"
 _DETAILS = "stratalog:details"
 """What Chroma cannot represent, as JSON."""
+
+
+@contextmanager
+def _explaining_errors() -> Iterator[None]:
+    """Raise ``PermanentError`` if Chroma refuses a request because of what it contains, and name the remedy for a lost index."""
+    try:
+        yield
+    except Exception as error:
+        if "hnsw segment reader" in str(error):
+            raise RepairError(_LOST_INDEX) from error
+        # The client has no class for these errors, but raises them while it handles that of its HTTP library.
+        response = getattr(error.__context__, "response", None)
+        if getattr(response, "status_code", None) == 413 or _ROW_QUOTA.search(str(error)):
+            raise PermanentError(str(error)) from error
+        raise
 
 
 class Chroma(VectorStore):
@@ -127,10 +144,25 @@ class Chroma(VectorStore):
         found = self._find(collection)
         if found is None:
             return []
+        try:
+            return self._query(found, vector, limit)
+        except NotFoundError:
+            return []
+        except Exception as error:
+            # Chroma creates and deletes a collection's parts one by one.
+            if "Missing metadata segment" in str(error):
+                return []
+            if isinstance(error, RepairError):
+                is_erased = getattr(self._find(collection), "id", None) != found.id
+                if is_erased or _IS_NEW in found.metadata:
+                    return []
+            raise
+
+    @_explaining_errors()
+    def _query(self, found: Any, vector: Vector, limit: int) -> list[Match]:
         fields = ["distances", "documents", "uris", "metadatas"]
         query = partial(found.query, query_embeddings=[vector], n_results=limit, include=fields)
-        with _explaining_errors():
-            result = query()
+        result = query()
         # A filter costs time for every row that it matches, and a placeholder is rarely near.
         if not all(metadata and metadata[_HAS_EMBEDDING] for metadata in result["metadatas"][0]):
             result = query(where={_HAS_EMBEDDING: True})
@@ -172,21 +204,6 @@ class _Shape(NamedTuple):
         return f"{self.dimensions} dimensions, {self.distance}"
 
 
-@contextmanager
-def _explaining_errors() -> Iterator[None]:
-    """Raise ``PermanentError`` if Chroma refuses a request because of what it contains, and name the remedy for a lost index."""
-    try:
-        yield
-    except Exception as error:
-        if "hnsw segment reader" in str(error):
-            raise RepairError(_LOST_INDEX) from error
-        # The client has no class for these errors, but raises them while it handles that of its HTTP library.
-        response = getattr(error.__context__, "response", None)
-        if getattr(response, "status_code", None) == 413 or _ROW_QUOTA.search(str(error)):
-            raise PermanentError(str(error)) from error
-        raise
-
-
 class _Collection:
     def __init__(self, client: Any, name: str, shape: _Shape, found: Any) -> None:
         self._client = client
@@ -196,6 +213,7 @@ class _Collection:
         """The collection in Chroma, or ``None`` until the first write."""
         self._is_fresh = True
         """Whether this has made no request since it found the collection."""
+        self._is_new = found is None or _IS_NEW in found.metadata
         self._keys: dict[str, list[str]] = {}
         """The keys of each row's metadata, as read since the last write."""
 
@@ -219,18 +237,20 @@ class _Collection:
                 result = self._chroma.get(found, include=fields)
                 self._keys.update(zip(result["ids"], map(list, result["metadatas"]), strict=True))
                 rows += (_to_row(*values) for values in zip(*(result[field] for field in ["ids", *fields]), strict=True))
+        self._is_new &= not rows
         return rows
 
     @_explaining_errors()
     def write(self, changes: Changes, position: str, /) -> None:
         self._is_fresh = False
-        metadata = {_SHAPE: str(self._shape), _POSITION: position}
+        self._is_new &= not changes.upserts
+        metadata = {_SHAPE: str(self._shape), _POSITION: position} | ({_IS_NEW: True} if self._is_new else {})
         if self._chroma is None:
             has_rows = bool(changes.upserts)
             self._chroma = self._client.create_collection(
                 self._name,
                 configuration={"hnsw": {"space": _SPACES[self._shape.distance]}},
-                metadata={_SHAPE: str(self._shape)} if has_rows else metadata,
+                metadata={_SHAPE: str(self._shape), _IS_NEW: True} if has_rows else metadata,
                 embedding_function=None,
             )
             if not has_rows:
