@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import re
@@ -21,6 +22,7 @@ with needs_extra("pgvector"):
     import psycopg
     from psycopg.conninfo import conninfo_to_dict, make_conninfo
     from psycopg.rows import tuple_row
+    from psycopg.types.json import set_json_loads
     from psycopg_pool import ConnectionPool
 
 T = TypeVar("T")
@@ -54,6 +56,7 @@ class Pool:
 
     def __init__(self, database: str | ConnectionPool[Any], timeout: float) -> None:
         self._timeout = timeout
+        self._milliseconds = math.ceil(timeout * 1000)
         self._close = None
         self.conninfo = None
         """The connection string, unless the pool is the user's."""
@@ -82,13 +85,28 @@ class Pool:
         _INHERITED.append(self)
         return Pool(self.conninfo, self._timeout)
 
+    def query(self, select: str, *arguments: object) -> list[Any]:
+        """Return the rows of one statement, which shares its round trip and its transaction with the server's timeout."""
+
+        def work(cursor: psycopg.Cursor[Any]) -> list[Any]:
+            with cursor.connection.pipeline():
+                cursor.connection.execute(
+                    f"select set_config('statement_timeout', '{self._milliseconds}', true)"
+                )
+                cursor.execute(select, arguments or None)
+            return cursor.fetchall()
+
+        return self._run(work, None, writes=False)
+
     def run(self, work: Callable[[psycopg.Cursor[Any]], T], *, writes: bool = False, settings: str = "") -> T:
         """Run ``work`` in a transaction, within the timeout. If it writes, that is durable. Otherwise it may be run again.
 
         Args:
             settings: Statements that share the round trip which begins the transaction.
         """
-        begin = _BEGIN.format(math.ceil(self._timeout * 1000)) + (_DURABLE if writes else settings)
+        return self._run(work, _BEGIN.format(self._milliseconds) + (_DURABLE if writes else settings), writes)
+
+    def _run(self, work: Callable[[psycopg.Cursor[Any]], T], begin: str | None, writes: bool) -> T:
         # A restart of the server breaks every idle connection, which shows only when that is used.
         retries = self._pool.max_size
         while True:
@@ -99,9 +117,11 @@ class Pool:
             ):
                 was_autocommit, connection.autocommit = connection.autocommit, True
                 try:
-                    with connection.cursor(row_factory=tuple_row) as cursor:
-                        cursor.execute(begin, prepare=False)
-                        has_written, cursor.format = writes, psycopg.pq.Format.BINARY
+                    if begin:
+                        connection.execute(begin, prepare=False)
+                    has_written = writes
+                    with connection.cursor(binary=True, row_factory=tuple_row) as cursor:
+                        set_json_loads(_parse_json, cursor)
                         result = work(cursor)
                     connection.commit()
                     return result
@@ -162,3 +182,10 @@ def _close_pool(pool: ConnectionPool[Any], owner: int) -> None:
     # In a child, this would end the parent's sessions.
     if os.getpid() == owner:
         pool.close()
+
+
+def _parse_json(text: str | bytes) -> Any:
+    """Parse metadata. PostgreSQL writes a large float without an exponent, and no integer in a record has over 64 bits."""
+    return json.loads(
+        text, parse_int=lambda digits: int(digits) if abs(int(digits)) <= 2**63 else float(digits)
+    )

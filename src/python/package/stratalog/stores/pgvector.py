@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import struct
 import time
-from collections.abc import Callable, Sequence
-from typing import Any, Self, TypeVar
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Self
 
 import numpy as np
 
@@ -27,12 +27,9 @@ from ._vector_store import Distance, Match, check_standard_json, needs_extra, to
 with needs_extra("pgvector"):
     import psycopg
     from psycopg.adapt import Dumper
-    from psycopg.types.json import set_json_loads
     from psycopg_pool import ConnectionPool
 
 __all__ = ["PgVector"]
-
-T = TypeVar("T")
 
 _MAX_EXACT_ROWS = 20_000
 """The size up to which a collection is searched exactly. The shared index misses many rows of a small one."""
@@ -140,26 +137,26 @@ class PgVector(GroupedStore):
 
     def _positions(self) -> dict[str, str]:
         select = f"select collection::text, position from {self._name} where id is null"
-        return dict(self._read(lambda cursor: cursor.execute(select).fetchall()))
+        return dict(self._query(select))
 
     def _has_any_position(self) -> bool:
         select = f"select 1 from {self._name} where id is null order by collection limit 1"
-        return bool(self._read(lambda cursor: cursor.execute(select).fetchall()))
+        return bool(self._query(select))
 
     def _read_positions(self, collections: list[str]) -> dict[str, str]:
-        return dict(self._read(lambda cursor: self._select_positions(cursor, collections)))
+        return dict(self._query(self._select_positions, collections))
 
-    def _select_positions(self, cursor: psycopg.Cursor[Any], collections: list[str]) -> list[tuple[str, str]]:
+    @property
+    def _select_positions(self) -> str:
         # The limit makes the server look up each key, even if its statistics are from an empty table.
-        select = f"""select wanted, position from unnest(%b::text[]) wanted,
+        return f"""select wanted, position from unnest(%b::text[]) wanted,
             lateral (select position from {self._name} where collection = wanted::uuid and id is null limit 1) found"""
-        return cursor.execute(select, [collections]).fetchall()
 
     def _read_rows(self, keys: list[tuple[str, str]]) -> dict[tuple[str, str], Row]:
         select = f"""select wanted.*, found.* from unnest(%b::text[], %b::text[]) wanted (tenant, key),
             lateral (select seq_id, vector_send(embedding), document, uri, metadata from {self._name}
                 where collection = tenant::uuid and id = key limit 1) found"""
-        found = self._read(lambda cursor: cursor.execute(select, _to_columns(keys, 2)).fetchall())
+        found = self._query(select, *_to_columns(keys, 2))
         return {
             (collection, id): Row(id, seq_id, blob and np.frombuffer(blob, ">f4", offset=4), *fields)
             for collection, id, seq_id, blob, *fields in found
@@ -178,7 +175,7 @@ class PgVector(GroupedStore):
             cursor.connection.execute(self._schema(), prepare=False)
             [(_, vector_type, locked)] = cursor.execute(lock, arguments)
         blocks = [block for block in blocks if block.collection in locked]
-        blocks = still_valid(blocks, dict(self._select_positions(cursor, locked)))
+        blocks = still_valid(blocks, dict(cursor.execute(self._select_positions, [locked])))
 
         if erased := [block.collection for block in blocks if block.is_erased]:
             cursor.execute(f"delete from {self._name} where collection = any(%b::text[]::uuid[])", [erased])
@@ -227,19 +224,15 @@ class PgVector(GroupedStore):
             # The server cannot use the vector index for this expression. The cosine of a zero vector is NaN.
             return select(f"coalesce(nullif({distance}, 'NaN'), 1)")
 
-        return self._read(search, _SEARCH_SETTINGS)
+        with suppress(psycopg.errors.UndefinedTable):
+            return self._pool.run(search, settings=_SEARCH_SETTINGS)
+        return []
 
-    def _read(self, read: Callable[[psycopg.Cursor[Any]], list[T]], settings: str = "") -> list[T]:
-        """Return the results of ``read``, or none if the table is missing."""
-
-        def work(cursor: psycopg.Cursor[Any]) -> list[T]:
-            set_json_loads(_parse_json, cursor)
-            return read(cursor)
-
-        try:
-            return self._pool.run(work, settings=settings)
-        except psycopg.errors.UndefinedTable:
-            return []
+    def _query(self, select: str, *arguments: object) -> list[Any]:
+        """Return the rows of a statement, or none if the table is missing."""
+        with suppress(psycopg.errors.UndefinedTable):
+            return self._pool.query(select, *arguments)
+        return []
 
     def _columns(self) -> dict[str, str]:
         return {
@@ -313,8 +306,3 @@ def _encode_vectors(vectors: list[Vector | None], vector_type: int) -> _Encoded:
 
 def _to_columns(rows: Sequence[tuple[Any, ...]], count: int) -> list[list[Any]]:
     return [[row[index] for row in rows] for index in range(count)]
-
-
-def _parse_json(text: str | bytes) -> Any:
-    """Parse metadata. PostgreSQL writes a large float without an exponent, and no integer in a record has over 64 bits."""
-    return json.loads(text, parse_int=lambda digits: int(digits) if abs(int(digits)) <= 2**63 else float(digits))
