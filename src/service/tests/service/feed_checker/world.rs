@@ -125,7 +125,9 @@ impl Watch {
         for document in documents(table).values().filter(|document| !model.deleted.contains(*document)) {
             // A late write can mix deleted rows with those of their successor, which are then erased too, and delivered again.
             let is_delivered_again = model.documents.contains(document) && !model.is_kept;
-            if self.overtaken == Some(id) && model.last_deleted > 0 && is_delivered_again {
+            // The log may have lost the deletion.
+            let may_have_deletion = model.last_deleted > 0 || self.has_log_fault;
+            if self.overtaken == Some(id) && may_have_deletion && is_delivered_again {
                 continue;
             }
             let is_inherited = !document.starts_with(name);
