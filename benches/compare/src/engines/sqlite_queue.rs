@@ -15,8 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, Row, params};
-use stratalog::ingest::{Operation, OperationRecord};
-use stratalog::internal::{parse_metadata, write_metadata};
+use stratalog::ingest::{Operation, OperationRecord, parse_metadata, write_metadata};
 use stratalog_bench::ingest::{Consumer, IngestQueue, QueueConfig, collection_name};
 
 use super::sqlite::connect;

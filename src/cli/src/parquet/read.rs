@@ -9,8 +9,7 @@ use std::sync::{Arc, Once};
 use parquet::basic::{ConvertedType, LogicalType, Repetition, Type as PhysicalType};
 use parquet::file::reader::{FileReader, SerializedFileReader};
 use parquet::schema::types::{ColumnDescPtr, SchemaDescriptor, Type};
-use stratalog::ingest::{Encoding, Metadata, MetadataValue, Operation, OperationRecord};
-use stratalog::internal::parse_metadata;
+use stratalog::ingest::{Encoding, Metadata, MetadataValue, Operation, OperationRecord, parse_metadata};
 
 use super::ColumnArgs;
 use super::column::{Annotation, Cell, Column};

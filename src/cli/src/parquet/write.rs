@@ -10,8 +10,7 @@ use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::parser::parse_message_type;
 use stratalog::Record;
-use stratalog::ingest::RecordView;
-use stratalog::internal::write_metadata;
+use stratalog::ingest::{RecordView, write_metadata};
 
 use crate::collection::Names;
 

@@ -21,7 +21,8 @@ pub struct Row {
     pub document: Option<String>,
     /// The location of the embedded content.
     pub uri: Option<String>,
-    /// The metadata. Merging a record's metadata into it sorts it by key, and adds no null.
+    /// The metadata. Merging a record's metadata into it sorts it by key, and adds no null. With the feature `json`,
+    /// `write_metadata` and `parse_metadata` convert it to a text and back.
     pub metadata: Metadata,
 }
 

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::{Value, json};
 use stratalog::ingest::{
-    Changes, Ingest, LogRecord, Operation, OperationRecord, Row, materialize, parse_line,
+    Changes, Ingest, LogRecord, Operation, OperationRecord, Row, materialize, parse_line, parse_metadata,
 };
-use stratalog::internal::parse_metadata;
 use stratalog::{Error, LogOffset, Record, SeqId, StreamId};
 use testkit::sized;
 

@@ -53,7 +53,24 @@ pub fn parse_line(line: &[u8]) -> Result<JsonLine, JsonError> {
     read_line(Span::line(line)?)
 }
 
-/// Parses a JSON object in the format of a line's `metadata` field.
+/// Parses a JSON object in the format of a line's `metadata` field. It returns exactly what
+/// [`write_metadata`](super::write_metadata) was given, so a [`Store`](crate::ingest::Store) can keep a row's metadata as a text.
+///
+/// # Examples
+///
+/// ```
+/// use stratalog::ingest::{Metadata, parse_metadata, write_metadata};
+///
+/// let mut metadata = Metadata::new();
+/// metadata.set("page", 3).set("score", 1.0);
+///
+/// let mut json = Vec::new();
+/// write_metadata(&mut json, &metadata)?;
+/// let json = String::from_utf8(json)?;
+/// assert_eq!(json, r#"{"page":3,"score":1.0}"#);
+/// assert_eq!(parse_metadata(&json)?, metadata);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 ///
 /// # Errors
 /// Fails if the text is not a single JSON object, a key is repeated or a value is invalid.

@@ -73,6 +73,7 @@ pub fn write_line<W: io::Write>(
 }
 
 /// Writes metadata as the JSON object that [`write_line`] puts in the `metadata` field.
+/// [`parse_metadata`](super::parse_metadata) reads it back without loss.
 ///
 /// # Errors
 /// Returns any error from `out`, in which case a partial object may have been written.
