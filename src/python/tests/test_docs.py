@@ -15,6 +15,7 @@ from .conftest import service
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "src/python/README.md", *sorted(ROOT.glob("docs/guide/*.md"))]
+PAGES.remove(ROOT / "docs/guide/queries.md")  # Each of its examples needs a database. See feeds/queries.py.
 CODE_BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 EXAMPLE_ADDRESS = "127.0.0.1:50051"
 

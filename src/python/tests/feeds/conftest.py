@@ -8,6 +8,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from stratalog import Ingest
 
 from ..conftest import service
 from .pipeline import ROOT, ChromaServer, Pipeline
@@ -54,6 +55,12 @@ def pipeline(kind: str, log: str, request: pytest.FixtureRequest, tmp_path: Path
             pipeline.store = f"stratalog-test-{uuid4().hex[:8]}"  # The names of the test's collections start with this.
             stack.callback(pipeline.lose_store)
         yield pipeline
+
+
+@pytest.fixture
+def ingest() -> Iterator[Ingest]:
+    with Ingest.ephemeral() as ingest:
+        yield ingest
 
 
 @pytest.fixture

@@ -14,8 +14,19 @@ from typing import Any
 
 import numpy as np
 import stratalog
+from stratalog.stores import WithEmbeddings
 
 DIMENSIONS = 384
+
+
+def split(document: str) -> list[str]:
+    """Cut a document into up to six chunks, of which most also occur in other documents."""
+    return [f"chunk {letter}" for letter in document[::-1][: sum(document.encode()) % 7]]
+
+
+def embed(texts: list[str]) -> list[list[float]]:
+    """Return unit vectors, which a store that normalizes its vectors leaves unchanged."""
+    return [[float(k == sum(text.encode()) % DIMENSIONS) for k in range(DIMENSIONS)] for text in texts]
 
 
 def connect_to_qdrant() -> Any:
@@ -56,7 +67,10 @@ def connect(kind: str, location: str) -> Iterator[Callable[..., Any]]:
                     return Qdrant(client, table=f"{location}-{table}", **options)
             case "plain":
                 Path(location).mkdir(exist_ok=True)
-                create = partial(WithoutTransactions, Path(location, "store.db"))
+
+                def create(dimensions: int, **options: Any) -> Any:
+                    store = WithoutTransactions(Path(location, "store.db"), dimensions)
+                    return WithEmbeddings(store, dimensions=dimensions, **options) if options else store
             case "lancedb":
                 import lancedb
                 from stratalog.stores.lancedb import LanceDB
@@ -159,11 +173,13 @@ def main() -> None:
     parser.add_argument("log", help="a directory, or the URL of the log service")
     parser.add_argument("store", help="the directory or the URL of the database")
     parser.add_argument("--positions", help="keep the positions in this file instead of the store")
+    parser.add_argument("--split", action="store_true", help="store embedded chunks")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     ingest = stratalog.connect(args.log, deadline=None) if "://" in args.log else stratalog.Ingest.open(args.log)
     with suppress(KeyboardInterrupt), connect(args.kind, args.store) as create, ingest:
-        store = create() if args.positions is None else SeparatePositions(create(), args.positions)
+        store = create(embed=embed, split=split) if args.split else create()
+        store = store if args.positions is None else SeparatePositions(store, args.positions)
         with ingest.feed(store, args.kind, dead_letters="dead-letters") as feed:
             feed.join()
 

@@ -12,9 +12,20 @@ Each store has a module of its own, so that importing this package loads no data
 test it with ``stratalog.testing.check_store``.
 """
 
+from ._chunks import Split
 from ._embeddings import WithEmbeddings
-from ._model import Embed
+from ._model import Embed, Model
 from ._protocol import Store, StoredCollection
 from ._vector_store import Distance, Match, VectorStore
 
-__all__ = ["Distance", "Embed", "Match", "Store", "StoredCollection", "VectorStore", "WithEmbeddings"]
+__all__ = [
+    "Distance",
+    "Embed",
+    "Match",
+    "Model",
+    "Split",
+    "Store",
+    "StoredCollection",
+    "VectorStore",
+    "WithEmbeddings",
+]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from inspect import iscoroutinefunction
 from numbers import Integral
 
 import numpy as np
@@ -17,6 +18,11 @@ def positive_integer(name: str, value: int) -> int:
     if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
         raise InvalidArgumentError(f"{name}: expected a positive integer, found {value!r:.64}")
     return int(value)
+
+
+def check_function(name: str, value: object, purpose: str) -> None:
+    if not callable(value) or iscoroutinefunction(value):
+        raise InvalidArgumentError(f"{name}: expected a synchronous function {purpose}, found {value!r:.64}")
 
 
 def to_shape(embedding: npt.ArrayLike, dimensions: int) -> Vector:

@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from ..errors import ConflictError
 from ..rows import Changes, Row
 from ._arguments import to_shape
+from ._chunks import Split
 from ._combiner import Combiner
-from ._model import Embed
+from ._model import Embed, Model
 from ._vector_store import Distance, VectorStore
 
 _MAX_GROUP_ROWS = 1024
@@ -24,8 +25,15 @@ class GroupedStore(VectorStore):
     the block has read, which rejects a late write, and one whose rows were read before a restore. Reads are shared in the same way.
     """
 
-    def __init__(self, table: str, dimensions: int, distance: Distance, embed: Embed | None) -> None:
-        super().__init__(table, dimensions, distance, embed)
+    def __init__(
+        self,
+        table: str,
+        dimensions: int,
+        distance: Distance,
+        embed: Embed | Model | None,
+        split: Split | None,
+    ) -> None:
+        super().__init__(table, dimensions, distance, embed, split)
         self._create_queues()
 
     def _create_queues(self, writers: int = 1) -> None:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from inspect import isasyncgenfunction, iscoroutinefunction, unwrap
 from typing import Protocol
 
+from .._callbacks import is_deferred
 from .._native import LogRecord
 from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
+
+LABEL = "a11c011e-c710-4a11-8a11-5f3b9d27e640"
+"""The reserved ID of the collection with which a feed labels its store."""
 
 SYNCHRONOUS_ADVICE = (
     "a store runs in the feed's threads, and must finish its work before it returns. Use the database's synchronous "
@@ -23,7 +27,7 @@ class Store(Protocol):
     A collection is identified by its ID as a ``str``, which is ``str(ingest.collection(name).id)``. Its *position* is a
     text of at most 62 ASCII characters, which the store must not interpret. Keep it with the rows, so that whatever loses
     or restores them does the same to it. A position can have no rows: one marks each deleted collection, and that of a reserved
-    ID labels the store.
+    ID labels the store. The feed also reads one row of that collection, which names the model of a store that has one.
 
     For each batch, the feed calls ``check`` with each record, ``read`` with their IDs, ``position``, and then ``write``.
     ``stratalog.testing.check_store`` tests a store against this contract.
@@ -100,3 +104,10 @@ def check_methods(value: object, protocol: type) -> None:
             raise InvalidArgumentError(
                 f"store: {type(value).__name__}.{name} is defined with `async def`, but {SYNCHRONOUS_ADVICE}"
             )
+
+
+def finish(method: Callable[..., object], *arguments: object) -> None:
+    """Call a method of a store, and fail if it has only started its work. No record is to blame for that."""
+    result = method(*arguments)
+    if result is not None and is_deferred(result):
+        raise InvalidArgumentError(f"{method!r:.80} has returned {result!r:.80}, but {SYNCHRONOUS_ADVICE}")

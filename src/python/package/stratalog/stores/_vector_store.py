@@ -6,19 +6,23 @@ import hashlib
 import json
 import os
 import re
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NamedTuple, get_args
 from uuid import UUID
 
+import numpy as np
 import numpy.typing as npt
 
 from .. import _native
 from ..base import StreamName
 from ..errors import InvalidArgumentError, PermanentError, WrongProcessError
 from ._arguments import Vector, positive_integer, to_vector
-from ._embeddings import EmbeddingCollection
+from ._chunks import ID, Split, chunk_number, own_metadata
+from ._embedder import Embedder
+from ._label import Table, find_missing_model
 from ._model import Embed, Model
 from ._protocol import StoredCollection
 
@@ -29,16 +33,27 @@ _ENCODER = json.JSONEncoder(check_circular=False, default=vars)
 _STANDARD_ENCODER = json.JSONEncoder(allow_nan=False, check_circular=False, default=vars)
 
 
-class Match(NamedTuple):
-    """A row that ``search`` has found."""
-
+class _MatchFields(NamedTuple):
     id: str
+    """The row's ID, or for a chunk that of its document."""
     distance: float
     """The row's distance from the query, as ``Distance`` defines it for every store. Smaller is nearer."""
     document: str | None
+    """The row's document, or the text of the chunk."""
     uri: str | None
     metadata: dict[str, Any]
     """The metadata, in which a ``SparseVector`` has become a ``dict`` of its fields."""
+
+
+class Match(_MatchFields):
+    """A row that ``search`` has found. It is a named tuple of its ``id``, ``distance``, ``document``, ``uri`` and ``metadata``."""
+
+    chunk: int | None = None
+    """The chunk's number in its document, from 0, or ``None`` if the table has no chunks."""
+
+    def __repr__(self) -> str:
+        text = super().__repr__()
+        return text if self.chunk is None else f"{text[:-1]}, chunk={self.chunk})"
 
 
 class VectorStore(ABC):
@@ -51,8 +66,10 @@ class VectorStore(ABC):
         table: The name of the table. The feed creates it, and only the feed may write to it.
         dimensions: The length of each embedding. Without ``embed``, a record with another length is rejected.
         distance: How ``search`` compares vectors.
-        embed: A function from a list of texts to their vectors. With it, the store computes each row's embedding from its
-            document, and ignores those of the producers. ``WithEmbeddings`` has the details.
+        embed: A function from a list of texts to their vectors, or a ``Model``. With it, the store computes each row's embedding
+            from its document, and ignores those of the producers. ``WithEmbeddings`` has the details.
+        split: A function from a document to its chunks, each of which becomes a searchable row. It needs ``embed``. The table
+            also keeps the whole document, so the database's limits on a row still apply to that.
 
     Raises:
         InvalidArgumentError: An argument is invalid, or the table exists and has another shape.
@@ -61,17 +78,21 @@ class VectorStore(ABC):
     _prefers_large_batches = False
     """Whether a commit costs more than thousands of rows do."""
 
-    def __init__(self, table: str, dimensions: int, distance: Distance, embed: Embed | None) -> None:
+    def __init__(
+        self, table: str, dimensions: int, distance: Distance, embed: Embed | Model | None, split: Split | None
+    ) -> None:
         if not isinstance(table, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", table):
             raise InvalidArgumentError(
                 f"table: expected a letter or digit, and up to 62 more of those, '_', '-' or '.', found {table!r:.80}"
             )
         if distance not in get_args(Distance):
             raise InvalidArgumentError(f"distance: expected one of {get_args(Distance)}, found {distance!r:.64}")
+        if split is not None and embed is None:
+            raise InvalidArgumentError("split: the chunks need embeddings of their own; pass embed too")
         self._table = table
         self._dimensions = positive_integer("dimensions", dimensions)
         self._distance = distance
-        self._model = None if embed is None else Model(embed, self._dimensions)
+        self._embedder = None if embed is None else Embedder(self._as_table(), embed, split, self._dimensions)
         self._process = os.getpid()
 
     def search(self, collection: StreamName, query: str | npt.ArrayLike, limit: int = 10) -> list[Match]:
@@ -84,20 +105,21 @@ class VectorStore(ABC):
         Args:
             collection: The collection's name, or its ID as a ``UUID`` or a ``CollectionKey``.
             query: A vector, or a text if the store has ``embed``.
-            limit: The largest number of rows to return.
+            limit: The largest number of rows to return. Several chunks of one document can be among them.
 
         Raises:
             InvalidArgumentError: The query is a text and the store has no ``embed``, or is not a vector of the right length.
-                Or it is zero, and the distance is ``"cosine"``. Or no feed has used the table.
+                Or it is zero, and the distance is ``"cosine"``. Or no feed has used the table. Or the query is a text, and the
+                table was filled with another model, or with or without ``split`` unlike this store.
         """
         self._check_process()
         limit = positive_integer("limit", limit)
         if isinstance(query, str):
-            if self._model is None:
+            if self._embedder is None:
                 raise InvalidArgumentError(
                     "query: this store cannot search for a text; pass a vector, or give it embed"
                 )
-            query = self._model.embed([query])[0]
+            query = self._embedder.embed_query(query)
         vector = to_vector(query, self._dimensions)
         if self._distance == "cosine" and not vector.any():
             raise InvalidArgumentError("query: a zero vector has no direction, so no row is nearer to it than another")
@@ -106,14 +128,16 @@ class VectorStore(ABC):
             raise InvalidArgumentError(
                 f"no feed has used {self!r}; check the names of the database and the table, or start its feed first"
             )
-        return matches
+        return list(map(_name_document, matches))
 
     def check(self, record: _native.LogRecord, /) -> None:
         """See ``Store.check``."""
         self._check_id(record.id)
         if record.operation == "delete":
             return
-        if self._model is None and (embedding := record.embedding) is not None:
+        if self._embedder is not None:
+            self._embedder.check(record)
+        elif (embedding := record.embedding) is not None:
             try:
                 to_vector(embedding, self._dimensions)
             except InvalidArgumentError as error:
@@ -130,11 +154,30 @@ class VectorStore(ABC):
         """See ``Store.open``."""
         self._check_process()
         # Some stores put the ID into a filter or a name, so it must not be an arbitrary text.
-        with self._open(str(UUID(collection))) as stored:
-            yield stored if self._model is None else EmbeddingCollection(stored, self._model)
+        collection = str(UUID(collection))
+        with self._open(collection) if self._embedder is None else self._embedder.open(collection) as stored:
+            yield stored
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._table!r}>"
+
+    def _as_table(self) -> Table:
+        # A cycle would keep the store's connections open after its last use.
+        store = weakref.proxy(self)
+        anywhere = np.ones(self._dimensions, np.float32)
+        return Table(
+            name=lambda: store.__repr__(),
+            open=lambda collection: store._open(collection),
+            positions=lambda: store._positions(),
+            find_ids=lambda collection: [match.id for match in store._search(collection, anywhere, 10)],
+            compares_lengths=self._distance != "cosine",
+        )
+
+    def _check_model(self) -> None:
+        """Raise ``InvalidArgumentError`` if a feed must not start. After an outage, the feed finds that out before it writes."""
+        self._check_process()
+        if refusal := find_missing_model(self) if self._embedder is None else self._embedder.find_refusal():
+            raise InvalidArgumentError(refusal)
 
     def _check_process(self) -> None:
         """Raise ``WrongProcessError`` if this process has inherited the store's connections."""
@@ -170,6 +213,14 @@ class VectorStore(ABC):
             f"{self!r} needs a table of its own with {self._dimensions} dimensions and the distance {self._distance!r}, "
             f"but the existing one has {found}; pass the arguments that created it, or feed a new table with a new cursor"
         )
+
+
+def _name_document(match: Match) -> Match:
+    """Give the match of a chunk its document's ID and metadata."""
+    if (number := chunk_number(match.id, match.metadata)) is not None:
+        match = match._replace(id=match.metadata[ID], metadata=own_metadata(match.metadata))
+        match.chunk = number
+    return match
 
 
 def to_json(value: object) -> str:

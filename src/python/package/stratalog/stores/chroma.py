@@ -22,7 +22,9 @@ import numpy as np
 from ..errors import InvalidArgumentError, PermanentError, RepairError
 from ..rows import Changes, Row
 from ._arguments import Vector, to_vector
-from ._model import Embed
+from ._chunks import Split
+from ._model import Embed, Model
+from ._protocol import LABEL
 from ._vector_store import Distance, Match, VectorStore, needs_extra, to_json
 
 with needs_extra("chroma-store"):
@@ -43,8 +45,6 @@ _LOST_INDEX = (
     "backup, or start it with an empty one, and the feed delivers what it lacks. Do not delete only this collection, whose "
     "lists Chroma would then give to other rows"
 )
-_LABEL = "a11c011e-c710-4a11-8a11-5f3b9d27e640"
-"""The reserved ID under which a feed labels its store. Finding it is faster than listing the collections."""
 
 # The keys in a collection's metadata.
 _POSITION = "stratalog:position"
@@ -109,9 +109,10 @@ class Chroma(VectorStore):
         table: str = "items",
         dimensions: int,
         distance: Distance = "cosine",
-        embed: Embed | None = None,
+        embed: Embed | Model | None = None,
+        split: Split | None = None,
     ) -> None:
-        super().__init__(table, dimensions, distance, embed)
+        super().__init__(table, dimensions, distance, embed, split)
         if not isinstance(client, ClientAPI):
             raise InvalidArgumentError(f"client: expected a synchronous client of Chroma, found {type(client)}")
         if ".." in table:
@@ -134,7 +135,8 @@ class Chroma(VectorStore):
         return positions
 
     def _has_any_position(self) -> bool:
-        return self._find(_LABEL) is not None or bool(self._positions())
+        # Finding the label is faster than listing the collections.
+        return self._find(LABEL) is not None or bool(self._positions())
 
     @contextmanager
     def _open(self, collection: str) -> Iterator[_Collection]:

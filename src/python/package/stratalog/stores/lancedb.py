@@ -20,9 +20,10 @@ import numpy as np
 from ..errors import InvalidArgumentError, RepairError
 from ..rows import Row
 from ._arguments import Vector
+from ._chunks import Split
 from ._grouped import Block, GroupedStore, still_valid
 from ._local_files import create_private_directory, sync_file_system
-from ._model import Embed
+from ._model import Embed, Model
 from ._vector_store import Distance, Match, needs_extra, row_key, to_json
 
 with needs_extra("lancedb"):
@@ -74,9 +75,10 @@ class LanceDB(GroupedStore):
         table: str = "items",
         dimensions: int,
         distance: Distance = "cosine",
-        embed: Embed | None = None,
+        embed: Embed | Model | None = None,
+        split: Split | None = None,
     ) -> None:
-        super().__init__(table, dimensions, distance, embed)
+        super().__init__(table, dimensions, distance, embed, split)
         if not isinstance(database, lancedb.DBConnection):
             raise InvalidArgumentError(f"database: expected the result of lancedb.connect, found {type(database)}")
         self._database = database

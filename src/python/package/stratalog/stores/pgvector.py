@@ -19,9 +19,12 @@ from .._native import LogRecord
 from ..errors import InvalidArgumentError, PermanentError
 from ..rows import Row
 from ._arguments import Vector
+from ._chunks import Split
 from ._grouped import Block, GroupedStore, still_valid
-from ._model import Embed
+from ._model import Embed, Model
 from ._postgres_pool import Pool
+from ._postgres_view import create_view
+from ._protocol import LABEL
 from ._vector_store import Distance, Match, check_standard_json, needs_extra, to_json
 
 with needs_extra("pgvector"):
@@ -58,11 +61,13 @@ class PgVector(GroupedStore):
     """Keeps all collections in one table of PostgreSQL, with pgvector 0.8 or newer.
 
     The table has an HNSW index, unless it has more than the 2,000 dimensions that pgvector can index. A collection's
-    position is in its row without an ``id``. The same search as ``search`` is::
+    position is in its row without an ``id``. The view ``items_searchable`` has only the rows with an embedding. It finds the
+    table by its name, so it hinders neither a drop nor a rename. The feed creates it if its role may, and if the table's name has
+    at most 52 characters. The same search as ``search`` is::
 
         begin;
         set local hnsw.iterative_scan = strict_order;
-        select id from items where collection = %(collection)s and embedding is not null
+        select id from items_searchable where collection = %(collection)s
         order by embedding <=> %(vector)s::vector limit 10;
         commit;
 
@@ -92,10 +97,11 @@ class PgVector(GroupedStore):
         table: str = "items",
         dimensions: int,
         distance: Distance = "cosine",
-        embed: Embed | None = None,
+        embed: Embed | Model | None = None,
+        split: Split | None = None,
         timeout: float = 30.0,
     ) -> None:
-        super().__init__(table, dimensions, distance, embed)
+        super().__init__(table, dimensions, distance, embed, split)
         if not 0 < timeout < math.inf:
             raise InvalidArgumentError(f"timeout: expected a positive number of seconds, found {timeout!r}")
         self._name = ".".join(f'"{part}"' for part in table.split("."))
@@ -174,6 +180,9 @@ class PgVector(GroupedStore):
         if not has_table:
             cursor.connection.execute(self._schema(), prepare=False)
             [(_, vector_type, locked)] = cursor.execute(lock, arguments)
+        # A feed writes its label whenever it starts.
+        if not has_table or LABEL in locked:
+            create_view(cursor, self._name)
         blocks = [block for block in blocks if block.collection in locked]
         blocks = still_valid(blocks, dict(cursor.execute(self._select_positions, [locked])))
 

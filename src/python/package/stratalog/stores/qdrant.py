@@ -17,8 +17,9 @@ from .._native import LogRecord
 from ..errors import ConflictError, InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
 from ._arguments import Vector, to_vector
+from ._chunks import Split
 from ._local_files import create_private_directory, sync_file_system
-from ._model import Embed
+from ._model import Embed, Model
 from ._vector_store import Distance, Match, VectorStore, check_standard_json, needs_extra, row_key, to_json
 
 with needs_extra("qdrant"):
@@ -74,9 +75,10 @@ class Qdrant(VectorStore):
         table: str = "items",
         dimensions: int,
         distance: Distance = "cosine",
-        embed: Embed | None = None,
+        embed: Embed | Model | None = None,
+        split: Split | None = None,
     ) -> None:
-        super().__init__(table, dimensions, distance, embed)
+        super().__init__(table, dimensions, distance, embed, split)
         if not isinstance(client, QdrantClient):
             raise InvalidArgumentError(f"client: expected a synchronous QdrantClient, found {type(client)}")
         self._client = client

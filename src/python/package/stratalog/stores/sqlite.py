@@ -15,9 +15,11 @@ import numpy.typing as npt
 from ..errors import InvalidArgumentError
 from ..rows import Row
 from ._arguments import Vector
+from ._chunks import Split
 from ._grouped import Block, GroupedStore, still_valid
-from ._model import Embed
+from ._model import Embed, Model
 from ._sqlite_file import connect
+from ._sqlite_views import update_views
 from ._vector_store import Distance, Match, to_json
 
 __all__ = ["SQLite"]
@@ -39,12 +41,15 @@ class SQLite(GroupedStore):
 
     There is no vector index, so ``search`` is exact, and reads every embedding of the collection. Each embedding is a blob
     of little-endian 32-bit floats, and the metadata is JSON. A collection's position is in its row without an ``id``.
-    With the extension sqlite-vec, the same search is::
+    The view ``items_searchable`` has only the rows with an embedding. With the extension sqlite-vec, the same search is::
 
-        select id from items where collection = :collection and embedding is not null
+        select id from items_searchable where collection = :collection
         order by vec_distance_cosine(embedding, :vector) limit 10
 
     Here ``:collection`` is ``str(ingest.collection(name).id)``.
+
+    If you drop the table, drop its view too, because SQLite renames no table while a view lacks its own. Otherwise the next commit
+    of any feed in that file does so.
 
     Args:
         path: The database's file. If it is missing, the feed creates it, private to its owner.
@@ -64,9 +69,10 @@ class SQLite(GroupedStore):
         table: str = "items",
         dimensions: int,
         distance: Distance = "cosine",
-        embed: Embed | None = None,
+        embed: Embed | Model | None = None,
+        split: Split | None = None,
     ) -> None:
-        super().__init__(table, dimensions, distance, embed)
+        super().__init__(table, dimensions, distance, embed, split)
         if os.fspath(path) in ("", ":memory:"):
             raise InvalidArgumentError("path: each transaction has its own connection, so the database must be a file")
         self._path = os.path.abspath(path)
@@ -125,6 +131,7 @@ class SQLite(GroupedStore):
             connection.execute("begin immediate")
             if not self._has_table(connection):
                 connection.execute(f"create table {table} {self._definition}")
+            update_views(connection, self._table)
             blocks = still_valid(blocks, self._positions_in(connection, [block.collection for block in blocks]))
             erased = [(block.collection,) for block in blocks if block.is_erased]
             connection.executemany(f"delete from {table} where collection = ?", erased)

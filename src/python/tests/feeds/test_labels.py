@@ -1,0 +1,226 @@
+"""A table has one model. ``stores.py`` runs ``TestLabel`` on the stores that need a client."""
+
+import hashlib
+import threading
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+from stratalog import Changes, PermanentError
+from stratalog.errors import InvalidArgumentError
+from stratalog.stores import WithEmbeddings, _embedder, _label
+
+from ..conftest import TIMEOUT, wait_until
+from .pipeline import LABEL
+from .test_check_store import Memory, Rows
+
+
+def model(name, noise=0.0, scale=1.0, dimensions=384):
+    """Return a model whose vectors are unrelated to those of another name. ``noise`` makes it a quantized copy."""
+
+    def vector(text):
+        seed = hashlib.sha256(text.encode()).digest()
+        return np.random.default_rng(list(seed)).normal(size=dimensions) / np.sqrt(dimensions)
+
+    return lambda texts: [scale * (vector(name + text) + noise * vector(text)) for text in texts]
+
+
+def down(texts):
+    raise ConnectionError("the model is down")
+
+
+def fill(ingest, store, tenant="acme", **fields):
+    records = [{"id": str(n), "document": f"text {n}"} | fields for n in range(3)]
+    with ingest.feed(store, "cursor") as feed:
+        feed.wait_for(tenant, ingest.collection(tenant).append(records)[-1], TIMEOUT)
+
+
+def remove_label(plain):
+    """Leave the table as a release without labels would have."""
+    with plain.open(LABEL) as stored:
+        assert list(stored.read([LABEL]))
+        stored.write(Changes([], [LABEL]), stored.position())
+
+
+def refusal(ingest, store):
+    """Return why a feed does not start, or does not write."""
+    try:
+        feed = ingest.feed(store, "cursor", dead_letters="letters")
+    except InvalidArgumentError as error:
+        return str(error)
+    with feed:
+        ingest.collection("new").append([{"id": "a", "document": "text"}])
+        message = wait_until(
+            lambda: next((entry.last_error for entry in feed.status if entry.last_error), None)
+        )
+        assert feed.dead_letters == 0
+        with store.open(str(ingest.collection("new").id)) as stored:
+            assert list(stored.read(["a"])) == []
+        ingest.collection("new").delete()
+    return message
+
+
+def search(store, text):
+    return store.embed_query(text) if isinstance(store, WithEmbeddings) else store.search("acme", text)
+
+
+class TestLabel:
+    @pytest.mark.parametrize("has_label", [True, False])
+    @pytest.mark.parametrize("split", [None, str.split])
+    def test_other_model_or_layout_is_refused(self, create, ingest, has_label, split):
+        fill(ingest, create(embed=model("first"), split=split))
+        if not has_label:
+            remove_label(create())
+        others = {
+            "another model": {"embed": model("second"), "split": split},
+            "pass split" if split else "remove split": {
+                "embed": model("first"),
+                "split": None if split else str.split,
+            },
+        }
+        for message, options in others.items():
+            store = create(**options)
+            assert message in refusal(ingest, store)
+            with pytest.raises(InvalidArgumentError, match=message):
+                search(store, "text")
+        fill(ingest, store := create(embed=model("first", noise=0.15), split=split), "zenith")
+        assert len(search(store, "text"))
+        assert "pass the embed" in refusal(ingest, create())
+        assert "another model" in refusal(ingest, create(embed=model("second"), split=split))
+
+    @pytest.mark.parametrize("split", [None, str.split])
+    def test_model_is_refused_for_documents_that_it_would_never_embed(self, create, ingest, split):
+        fill(ingest, create())
+        assert "written without embed" in refusal(ingest, create(embed=model("first"), split=split))
+
+    def test_model_must_be_that_of_the_producers(self, create, ingest):
+        fill(ingest, create(), document="text", embedding=model("first")(["text"])[0])
+        assert "another model" in refusal(ingest, create(embed=model("second")))
+        fill(ingest, create(embed=model("first")), "zenith")
+
+    @pytest.mark.parametrize("has_label", [True, False])
+    @pytest.mark.parametrize("hangs", [True, False])
+    def test_feed_starts_and_erases_while_the_model_is_down(
+        self, create, ingest, monkeypatch, has_label, hangs
+    ):
+        def embed(texts):
+            return model("second")(texts) if is_up.wait(TIMEOUT if hangs else 0) else down(texts)
+
+        monkeypatch.setattr(_embedder, "_START_SECONDS", 0.1)
+        is_up = threading.Event()
+        for tenant in ("acme", "zenith"):
+            fill(ingest, create(embed=model("first")), tenant)
+        if not has_label:
+            remove_label(create())
+        with ingest.feed(store := create(embed=embed), "cursor") as feed:
+            try:
+                ingest.collection("new").append([{"id": "a", "document": "text"}])
+                ingest.collection("acme").delete()
+                feed.wait_for(
+                    "zenith",
+                    ingest.collection("zenith").append([{"id": "0", "operation": "delete"}])[-1],
+                    TIMEOUT,
+                )
+                wait_until(lambda: [entry.collection for entry in feed.status] == ["new"])
+                with store.open(str(ingest.collection("acme").id)) as stored:
+                    assert list(stored.read(["0"])) == []
+            finally:
+                is_up.set()
+            wait_until(lambda: any("another model" in (entry.last_error or "") for entry in feed.status))
+
+
+@pytest.mark.parametrize("kind", ["plain"])
+class TestLabelOfOwnStore(TestLabel):
+    pass
+
+
+def test_refused_feed_leaves_no_cursor(create, ingest):
+    fill(ingest, create(embed=model("first")))
+    with pytest.raises(InvalidArgumentError, match="another model"):
+        ingest.feed(create(embed=model("second")), "other")
+    assert not ingest.retire_cursor("other")
+
+
+def test_quiet_table_gets_its_label_when_the_feed_starts(create, ingest):
+    fill(ingest, create(embed=model("first")))
+    remove_label(create())
+    ingest.feed(create(embed=model("first")), "cursor").unsubscribe()
+    assert "pass the embed" in refusal(ingest, create())
+
+
+def test_permission_is_revoked_while_the_model_is_down(create, ingest):
+    fill(ingest, create(embed=model("first"), split=str.split), metadata={"reader": "alice"})
+    fill(ingest, store := create(embed=down, split=str.split), metadata={"reader": None})
+    assert [match.metadata for match in store.search("acme", np.ones(384))] == [{}] * 6
+
+
+@pytest.mark.parametrize(
+    ("distance", "is_refused"), [("cosine", False), ("l2", True), ("inner_product", True)]
+)
+def test_length_counts_where_it_changes_a_search(create, ingest, distance, is_refused):
+    fill(ingest, create(embed=model("first"), distance=distance))
+    store = create(embed=model("first", scale=5), distance=distance)
+    if is_refused:
+        assert "another model" in refusal(ingest, store)
+    else:
+        fill(ingest, store)
+
+
+def test_search_notices_that_its_table_has_been_replaced(pipeline, create, ingest, monkeypatch):
+    monkeypatch.setattr(_label, "_FRESH_SECONDS", 0)
+    fill(ingest, searcher := create(embed=model("first")))
+    assert searcher.search("acme", "text 1")[0].id == "1"
+    (pipeline.backup.with_name("store") / "store.db").unlink()
+    fill(ingest, create(embed=model("second")))
+    with pytest.raises(InvalidArgumentError, match="another model"):
+        searcher.search("acme", "text 1")
+
+
+def test_search_may_embed_its_queries_for_the_vectors_of_producers(create, ingest):
+    fill(ingest, create(), document=None, embedding=model("first")(["text"])[0])
+    assert create(embed=model("first")).search("acme", "text")[0].distance == pytest.approx(0, abs=1e-6)
+
+
+def test_label_of_a_later_release_is_refused(create, ingest):
+    fill(ingest, create(embed=model("first")))
+    with create().open(LABEL) as stored:
+        [row] = stored.read([LABEL])
+        stored.write(Changes([row._replace(document='{"version": 2}')], []), stored.position())
+    assert "upgrade this one" in refusal(ingest, create(embed=model("first")))
+
+
+def test_model_that_refuses_the_sentence_makes_no_dead_letter(create, ingest):
+    def refuse(texts):
+        raise PermanentError("the key is invalid")
+
+    assert "the key is invalid" in refusal(ingest, create(embed=refuse))
+
+
+def test_own_store_may_allow_one_block_at_a_time_and_only_numeric_ids(ingest, caplog):
+    class Numeric(Rows):
+        def key(self, id):
+            return str(int(id.partition("#")[0])) + "".join(id.partition("#")[1:])
+
+    class Exclusive(Memory):
+        lock = threading.Lock()
+
+        @contextmanager
+        def open(self, collection):
+            assert self.lock.acquire(timeout=TIMEOUT)
+            try:
+                yield Numeric(self, collection)
+            finally:
+                self.lock.release()
+
+    fill(ingest, Exclusive())
+    ingest.retire_cursor("cursor")
+    plain = Exclusive()
+    for tenant in ("acme", "zenith"):
+        fill(ingest, WithEmbeddings(plain, model("first", dimensions=3), dimensions=3), tenant)
+    assert "cannot record the model" in caplog.text
+    with ingest.feed(
+        WithEmbeddings(plain, lambda texts: -np.array(model("first", dimensions=3)(texts)), dimensions=3),
+        "cursor",
+    ) as feed:
+        ingest.collection("new").append([{"id": "1", "document": "text"}])
+        wait_until(lambda: any("another model" in (entry.last_error or "") for entry in feed.status))
