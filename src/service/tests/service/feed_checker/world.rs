@@ -417,7 +417,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Accounts for the anchors and deletes that `keep` has appended. `is_allowed` says whether the feed may have kept a collection.
+    /// Accounts for the anchors, deletes and upserts that `keep` has appended. `is_allowed` says whether the feed may have kept a collection.
     fn note_keeps(&self, is_allowed: impl Fn(&Model) -> bool) -> Result<(), String> {
         for (index, name) in COLLECTIONS.into_iter().enumerate() {
             let last_offset = self.collection(index).next_log_offset().unwrap().previous().0;
@@ -429,7 +429,11 @@ impl<'a> World<'a> {
                 let collection = self.collection(index);
                 let first = LogOffset(model.last_offset + 1).max(collection.log_offsets().unwrap().start);
                 for entry in collection.read_offsets(first..).unwrap() {
-                    model.rows.remove(entry.unwrap().record.id());
+                    let record = entry.unwrap().record;
+                    match record.document() {
+                        Some(document) => model.rows.insert(record.id().to_owned(), document.to_owned()),
+                        None => model.rows.remove(record.id()),
+                    };
                 }
                 model.last_offset = last_offset;
                 model.keep(documents(&self.store.table(name)).into_values());
