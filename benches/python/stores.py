@@ -67,7 +67,9 @@ class Case(NamedTuple):
             store = peer.store(dimensions=self.dimensions, **options)
             ingest = stack.enter_context(stratalog.Ingest.open(directory / "log"))
             with ingest.feed(store, "feed") as feed:
-                feed.wait_for("first", ingest.collection("first").append([{"id": "first"}])[-1])
+                feed.wait_for(
+                    "first", ingest.collection("first").append([{"id": "first", "document": "first"}])[-1]
+                )
             yield peer, store, ingest
 
 

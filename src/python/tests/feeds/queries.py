@@ -95,6 +95,14 @@ def test_query_of_the_view_uses_the_indexes(pipeline, create, ingest):
 
 
 @on_pgvector
+def test_renamed_view_is_repaired(pipeline, create, ingest):
+    fill(ingest, create(dimensions=1), {"id": "a", "embedding": [1.0]})
+    execute(pipeline, "alter table items rename to old; alter view items_searchable rename to old_searchable")
+    fill(ingest, create(table="old", dimensions=1), {"id": "b", "embedding": [1.0]})
+    assert searchable(pipeline, "old") == [("a", None, None), ("b", None, None)]
+
+
+@on_pgvector
 def test_view_reads_its_own_schema_with_the_rights_of_its_reader(pipeline, create, ingest):
     execute(pipeline, "create schema search; create role reader; grant usage on schema search to reader")
     fill(ingest, create(table="search.Items", dimensions=1), {"id": "a", "embedding": [1.0]})

@@ -67,6 +67,16 @@ def test_erased_document_leaves_the_log_and_the_others_stay(tmp_path):
     )
 
 
+def test_erasure_changes_no_row_whose_history_was_purged(create, ingest):
+    acme = ingest.collection("acme")
+    with ingest.feed(store := create(embed=model("any")), "items") as feed:
+        feed.wait_for("acme", first := acme.append([{"id": "a", "document": "first"}])[-1], TIMEOUT)
+        acme.purge(first)
+        acme.append([{"id": "a", "operation": "add", "document": "ignored"}])
+        exec(ERASURE, {"stratalog": stratalog, "ingest": ingest, "feed": feed, "acme": acme})  # noqa: S102
+    assert [match.document for match in store.search("acme", "first")] == ["first"]
+
+
 def test_erasure_undoes_no_concurrent_write(ingest, monkeypatch):
     def write_meanwhile(*arguments):
         acme.append([{"id": "a", "document": "new"}])

@@ -3,12 +3,14 @@
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from stratalog import Ingest, PermanentError
 from stratalog.errors import InvalidArgumentError
-from stratalog.stores import Model, _unwritten
+from stratalog.stores import Model, _model_calls, _unwritten
 from stratalog.stores._label import _SENTENCE
 from stratalog.stores._model_calls import Job, ModelCalls
 from stratalog.stores._unwritten import Unwritten
@@ -146,16 +148,48 @@ def test_failed_write_does_not_embed_again(create):
     assert store._embedder._process.unwritten._vectors == {}
 
 
-def test_outage_costs_one_call_for_each_retry():
+def test_outage_costs_few_calls_and_fails_all_jobs(monkeypatch):
     def fail(texts):
         sizes.append(len(texts))
         raise OSError("the model is down")
 
-    sizes, texts = [], list(map(str, range(256)))
-    for is_suspect in (False, True):
-        ModelCalls(fail, 32, 4).run(job := Job(texts, is_suspect=is_suspect))
-        assert isinstance(job.error, OSError)
-    assert sizes == [32, 32, 32, 32, 1, 1]
+    def run(job):
+        calls.run(job)
+        return job.error
+
+    monkeypatch.setattr(_model_calls, "_MAX_PAUSE_SECONDS", 0.1)
+    sizes, calls = [], ModelCalls(fail, 32, 1)
+    assert isinstance(run(Job(list(map(str, range(256))), is_suspect=False)), OSError)
+    assert sizes == [32, 1] * 3
+    with ThreadPoolExecutor(50) as threads:
+        errors = threads.map(run, [Job([str(n), "text"], is_suspect=False) for n in range(50)])
+        assert all(isinstance(error, OSError) for error in errors)
+
+
+@pytest.mark.parametrize(("jobs", "texts"), [(1, 320), (40, 8)])
+def test_quota_on_requests_is_spent_on_full_calls(monkeypatch, jobs, texts):
+    """On this clock, each pause earns one request."""
+
+    def embed_within_quota(texts):
+        if not requests.acquire(blocking=False):
+            raise OSError("429: too many requests")
+        sizes.append(len(texts))
+        return texts
+
+    def sleep(seconds):
+        wait_until(
+            lambda: (
+                calls._free_calls == 4 and all(job in calls._jobs or job.done.is_set() for job in all_jobs)
+            )
+        )
+        requests.release()
+
+    monkeypatch.setattr(_model_calls, "time", SimpleNamespace(monotonic=time.monotonic, sleep=sleep))
+    sizes, requests, calls = [], threading.Semaphore(0), ModelCalls(embed_within_quota, 32, 4)
+    all_jobs = [Job([f"{k} {n}" for n in range(texts)], is_suspect=False) for k in range(jobs)]
+    with ThreadPoolExecutor(jobs) as threads:
+        list(threads.map(calls.run, all_jobs))
+    assert (sizes, [job.error for job in all_jobs]) == ([32] * 10, [None] * jobs)
 
 
 def test_kept_vectors_are_bounded_and_the_furthest_collections_stay(monkeypatch):

@@ -43,20 +43,28 @@ def remove_label(plain):
 
 
 def refusal(ingest, store):
-    """Return why a feed does not start, or does not write."""
-    try:
-        feed = ingest.feed(store, "cursor", dead_letters="letters")
-    except InvalidArgumentError as error:
-        return str(error)
-    with feed:
+    """Return why a feed does not start, or ends before it writes."""
+    ingest.collection("new").append([{"id": "a", "document": "text"}])
+    with (
+        pytest.raises(InvalidArgumentError) as error,
+        ingest.feed(store, "cursor", dead_letters="letters") as feed,
+    ):
+        feed.join()
+    with store.open(str(ingest.collection("new").id)) as stored:
+        assert list(stored.read(["a"])) == []
+    assert list(ingest.collection("letters").read()) == []
+    ingest.collection("new").delete()
+    return str(error.value)
+
+
+def failure(ingest, store):
+    """Return the error with which a feed keeps trying."""
+    with ingest.feed(store, "cursor", dead_letters="letters") as feed:
         ingest.collection("new").append([{"id": "a", "document": "text"}])
         message = wait_until(
             lambda: next((entry.last_error for entry in feed.status if entry.last_error), None)
         )
         assert feed.dead_letters == 0
-        with store.open(str(ingest.collection("new").id)) as stored:
-            assert list(stored.read(["a"])) == []
-        ingest.collection("new").delete()
     return message
 
 
@@ -126,12 +134,34 @@ class TestLabel:
                     assert list(stored.read(["0"])) == []
             finally:
                 is_up.set()
-            wait_until(lambda: any("another model" in (entry.last_error or "") for entry in feed.status))
+            with pytest.raises(InvalidArgumentError, match="another model"):
+                feed.join()
 
 
 @pytest.mark.parametrize("kind", ["plain"])
 class TestLabelOfOwnStore(TestLabel):
     pass
+
+
+@pytest.mark.parametrize("log", ["service"])
+@pytest.mark.parametrize(
+    "options", [{"embed": model("second")}, {"embed": model("first"), "split": str.split}, {}]
+)
+def test_standby_that_does_not_suit_the_table_leaves_the_lease_to_another(pipeline, create, options):
+    def append(id):
+        return first.collection("acme").append([{"id": id, "document": "text"}])[-1]
+
+    with pipeline.open_log() as first, pipeline.open_log() as second:
+        with first.feed(create(embed=model("first")), "cursor") as feed:
+            wait_until(lambda: not feed.is_standby)
+            wrong = second.feed(create(**options), "cursor")
+            feed.wait_for("acme", append("a"), TIMEOUT)
+        last = append("b")
+        with wrong, pytest.raises(InvalidArgumentError, match="feed a new table"):
+            wrong.join()
+        with first.feed(store := create(embed=model("first")), "cursor") as feed:
+            feed.wait_for("acme", last, TIMEOUT)
+    assert {match.id for match in store.search("acme", "text")} == {"a", "b"}
 
 
 def test_refused_feed_leaves_no_cursor(create, ingest):
@@ -186,14 +216,14 @@ def test_label_of_a_later_release_is_refused(create, ingest):
     with create().open(LABEL) as stored:
         [row] = stored.read([LABEL])
         stored.write(Changes([row._replace(document='{"version": 2}')], []), stored.position())
-    assert "upgrade this one" in refusal(ingest, create(embed=model("first")))
+    assert "upgrade this one" in failure(ingest, create(embed=model("first")))
 
 
 def test_model_that_refuses_the_sentence_makes_no_dead_letter(create, ingest):
     def refuse(texts):
         raise PermanentError("the key is invalid")
 
-    assert "the key is invalid" in refusal(ingest, create(embed=refuse))
+    assert "the key is invalid" in failure(ingest, create(embed=refuse))
 
 
 def test_own_store_may_allow_one_block_at_a_time_and_only_numeric_ids(ingest, caplog):
@@ -223,4 +253,5 @@ def test_own_store_may_allow_one_block_at_a_time_and_only_numeric_ids(ingest, ca
         "cursor",
     ) as feed:
         ingest.collection("new").append([{"id": "1", "document": "text"}])
-        wait_until(lambda: any("another model" in (entry.last_error or "") for entry in feed.status))
+        with pytest.raises(InvalidArgumentError, match="another model"):
+            feed.join()

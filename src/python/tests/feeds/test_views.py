@@ -42,8 +42,9 @@ class TestView:
     def test_view_has_the_rows_with_an_embedding(self, pipeline, create, ingest):
         metadata = {"stratalog_id": "other", "stratalog_chunk": "no number"}
         records = [{"id": "a#1", "embedding": [1.0], "metadata": metadata}, {"id": "b", "document": "text"}]
+        records.append({"id": "doc12", "embedding": [1.0], "metadata": {"stratalog_chunk": 12}})
         fill(ingest, create(table="My-items", dimensions=1), *records)
-        assert searchable(pipeline, "My-items") == [("a#1", None, None)]
+        assert searchable(pipeline, "My-items") == [("a#1", None, None), ("doc12", None, None)]
 
     @pytest.mark.parametrize(
         "statement", ["drop table items", "alter table items rename to former", "drop view items_searchable"]

@@ -15,7 +15,7 @@ from ..errors import InvalidArgumentError
 from ..rows import Changes, Row
 from ._arguments import Vector, check_function
 from ._chunks import ChunkedCollection, Split, Vectors, check_keys
-from ._label import Label, Table
+from ._label import Label, Refusal, Table
 from ._model import Embed, Model, embed_documents, embed_query
 from ._model_calls import Job, ModelCalls
 from ._protocol import LABEL, StoredCollection
@@ -126,13 +126,13 @@ class _BlockVectors:
         # A revoked permission must not wait for a model that is down. Without a label, the vectors may be the producers'.
         needs_model = changes.upserts and not (label.is_known or label.is_empty)
         if refusal := label.find_other_model(is_feed=True) if needs_model else label.find_other_layout():
-            raise InvalidArgumentError(refusal)
+            raise Refusal(refusal)
 
     def embed(self, texts: Iterable[str]) -> Mapping[str, Vector]:
         process, collection = self._process, self._collection
         wanted = list(dict.fromkeys(texts))
         if wanted and (refusal := process.label.find_other_model(is_feed=True)):
-            raise InvalidArgumentError(refusal)
+            raise Refusal(refusal)
         vectors = process.unwritten.find(collection, wanted)
         if missing := [text for text in wanted if text not in vectors]:
             job = Job(missing, is_suspect=collection in process.failing)

@@ -29,8 +29,8 @@ class WithEmbeddings:
       document whose own ID ends with ``#`` and any digits gets another ``#``.
     * Another function for ``split`` applies to each document when that next changes. Its exceptions count like the model's.
     * The table records its model, and whether it has chunks, in one row of a reserved collection. A feed that differs in either,
-      or has no model, writes no rows, and reports that in its ``status``. So does one for a table whose vectors came from producers
-      with another model. For a table without that row, one of its documents is embedded again.
+      or has no model, ends with ``InvalidArgumentError`` before it writes a row. So does one for a table whose vectors came from
+      producers with another model. For a table without that row, one of its documents is embedded again.
 
     Args:
         embed: A function from a list of texts to their vectors, or a ``Model``.
@@ -59,7 +59,8 @@ class WithEmbeddings:
         """Return the vector with which to search the store for a text.
 
         Raises:
-            InvalidArgumentError: The table was filled with another model, or with or without ``split`` unlike this store.
+            InvalidArgumentError: The table was filled with another model, or with or without ``split`` unlike this store. For a store of your own,
+                that is known only once a feed with ``embed`` has written to it.
         """
         return self._embedder.embed_query(text)
 

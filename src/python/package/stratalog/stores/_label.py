@@ -40,6 +40,10 @@ _NEW_TABLE = "or feed a new table with a new cursor"
 logger = logging.getLogger("stratalog")
 
 
+class Refusal(InvalidArgumentError):
+    """A store does not suit its table. This ends the feed, which would otherwise keep its lease from a process that does."""
+
+
 class Table(NamedTuple):
     """A store as it is beneath its model."""
 

@@ -22,9 +22,9 @@ class Model:
     Several threads call the functions, which should have a timeout. A collection occupies one of the log's
     ``max_callback_threads`` while it waits for the model. If all of them do, even a deletion has to wait.
 
-    After a call of several texts has failed, one of them is tried alone, and then the others in smaller calls. That finds a
-    provider's limit on tokens. If a single text fails, its batch is retried as in an outage, and so it is if the model returns NaN,
-    or vectors of the wrong number or length. Raise ``PermanentError`` for a text that the model can never accept.
+    After a call of several texts has failed, one text is tried alone. If that works, smaller calls follow, which finds a provider's
+    limit on tokens. Otherwise all calls pause for up to a second, as a quota needs. If nothing succeeds for two seconds, the batches
+    fail and are retried as in an outage. NaN, or vectors of the wrong number or length, count as a failure. Raise ``PermanentError`` for a text that the model can never accept.
 
     A retry keeps the vectors that it has, so the model embeds each text once. Those of all collections may take 256 MiB.
 

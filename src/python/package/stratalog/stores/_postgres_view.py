@@ -17,9 +17,14 @@ with needs_extra("pgvector"):
 _MAX_NAME_BYTES = 63
 """The server cuts off a longer name, which could then be that of another table's view."""
 
-_FIND_MISSING = """select nspname::text, relname::text, view from pg_class
-    join pg_namespace on pg_namespace.oid = relnamespace, concat(relname, '_searchable') view
-    where pg_class.oid = to_regclass(%s) and to_regclass(format('%%I.%%I', nspname, view)) is null"""
+# Our view counts as missing if it calls the function of another name, as after it was renamed or moved.
+_FIND_MISSING = f"""select nspname::text, relname::text, view, existing is not null from pg_class
+    join pg_namespace on pg_namespace.oid = relnamespace, concat(relname, '_searchable') view,
+    format('%%I.%%I', nspname, left(view, {_MAX_NAME_BYTES})) name, to_regclass(name) existing
+    where pg_class.oid = to_regclass(%s) and (existing is null or exists (
+        select from pg_rewrite join pg_depend on objid = pg_rewrite.oid and classid = 'pg_rewrite'::regclass
+        join pg_proc on pg_proc.oid = refobjid and refclassid = 'pg_proc'::regclass
+        where ev_class = existing and strpos(prosrc, '{NUMBER}') > 0 and (pronamespace, proname::text) != (relnamespace, view)))"""
 
 # A view on the table itself would make `drop table` fail, and would follow the table when that is renamed. The server records no
 # dependency for the text of a function, but inlines it, so a query still uses the indexes. It runs with the rights of its caller.
@@ -35,7 +40,7 @@ _IS_CHUNK = """id = (metadata ->> {id}) || '#' || (metadata ->> {number}) and me
 
 def create_view(cursor: Cursor[Any], table: str) -> None:
     """Create the view of a table, whose name is quoted, unless the view's name is taken or the role must not."""
-    for schema, name, view_name in cursor.execute(_FIND_MISSING, [table]).fetchall():
+    for schema, name, view_name, is_outdated in cursor.execute(_FIND_MISSING, [table]).fetchall():
         if len(view_name) > _MAX_NAME_BYTES:
             return
         view, keys = sql.Identifier(schema, view_name), {"id": ID, "number": NUMBER}
@@ -43,7 +48,9 @@ def create_view(cursor: Cursor[Any], table: str) -> None:
         body = sql.SQL(_BODY).format(table=sql.Identifier(schema, name), is_chunk=is_chunk, **keys)
         statements = [
             sql.SQL(_FUNCTION).format(view=view, body=body.as_string(cursor)),
-            sql.SQL("create view {view} as select * from {view}()").format(view=view),
+            sql.SQL("create {} view {view} as select * from {view}()").format(
+                sql.SQL("or replace" if is_outdated else ""), view=view
+            ),
         ]
         is_taken = (
             errors.DuplicateFunction,

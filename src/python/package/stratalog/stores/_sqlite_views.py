@@ -10,7 +10,8 @@ _SUFFIX = "_searchable"
 
 # SQLite's JSON functions refuse metadata with NaN, so a chunk's ID is taken apart instead.
 _PREFIX_LENGTH = "length(rtrim(id, '0123456789'))"
-_IS_CHUNK = f"""instr(metadata, '"{NUMBER}": ' || substr(id, {_PREFIX_LENGTH} + 1) || '}}')"""
+_IS_CHUNK = f"""substr(id, {_PREFIX_LENGTH}, 1) = '#'
+    and instr(metadata, '"{NUMBER}": ' || substr(id, {_PREFIX_LENGTH} + 1) || '}}')"""
 _SELECT = f"""select collection,
     case when {_IS_CHUNK} then substr(id, 1, {_PREFIX_LENGTH} - 1) else id end as id,
     case when {_IS_CHUNK} then cast(substr(id, {_PREFIX_LENGTH} + 1) as integer) end as chunk,

@@ -62,8 +62,9 @@ class PgVector(GroupedStore):
 
     The table has an HNSW index, unless it has more than the 2,000 dimensions that pgvector can index. A collection's
     position is in its row without an ``id``. The view ``items_searchable`` has only the rows with an embedding. It finds the
-    table by its name, so it hinders neither a drop nor a rename. The feed creates it if its role may, and if the table's name has
-    at most 52 characters. The same search as ``search`` is::
+    table by its name, through a function with the view's name, so it hinders neither a drop nor a rename. Its readers need the right
+    to read the table. The feed creates it, or repairs one that was renamed, if its role may and the table's name has at most 52 characters.
+    The same search as ``search`` is::
 
         begin;
         set local hnsw.iterative_scan = strict_order;

@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 
-use super::store::{Aborted, RawCollection, RawStore, StoreResult};
+use super::store::{Aborted, RawCollection, RawStore, Refusal, StoreResult};
 use crate::sync::{Condvar, Mutex, thread_local};
-use crate::{StreamId, StreamName};
+use crate::{Error, Result, StreamId, StreamName};
 
 thread_local! {
     static CALLS: Cell<u32> = const { Cell::new(0) };
@@ -22,11 +22,23 @@ pub(super) struct StoreAccess {
     store: Box<dyn RawStore>,
     open: Mutex<HashSet<StreamId>>,
     closed: Condvar,
+    /// The mistake that ends the feed.
+    refusal: Mutex<Option<Error>>,
 }
 
 impl StoreAccess {
     pub(super) fn new(store: Box<dyn RawStore>) -> Self {
-        StoreAccess { store, open: Mutex::default(), closed: Condvar::new() }
+        StoreAccess { store, open: Mutex::default(), closed: Condvar::new(), refusal: Mutex::default() }
+    }
+
+    /// Fails if the feed has the wrong store.
+    pub(super) fn check(&self) -> Result<()> {
+        self.refusal.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Records why the feed has the wrong store, and returns the first such reason.
+    pub(super) fn refuse(&self, message: String) -> Error {
+        self.refusal.lock().get_or_insert(Error::Invalid(message)).clone()
     }
 
     pub(super) fn positions(&self) -> StoreResult<HashMap<StreamId, String>> {
@@ -43,7 +55,11 @@ impl StoreAccess {
         let _lock = CollectionLock::acquire(self, collection.id());
         let _call = Call::begin();
         let mut result = None;
-        self.store.open(collection, &mut |stored| work(stored).map(|value| result = Some(value)))?;
+        let opened =
+            self.store.open(collection, &mut |stored| work(stored).map(|value| result = Some(value)));
+        opened.map_err(|error| {
+            error.downcast::<Refusal>().map_or_else(|other| other, |refusal| self.refuse(refusal.0).into())
+        })?;
         result.ok_or_else(|| "the store's open has not run its work, or has ignored that work's error".into())
     }
 

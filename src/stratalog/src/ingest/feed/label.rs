@@ -11,10 +11,10 @@ use super::board::Board;
 use super::store::StoreResult;
 use super::writer::Writer;
 use crate::hub::Interrupt;
-use crate::ingest::subscriptions::Tenure;
+use crate::ingest::subscriptions::{Tenure, Term};
 use crate::sync::atomic::Ordering;
 use crate::sync::{Instant, Mutex, thread};
-use crate::{Error, Result, StreamId};
+use crate::{Error, StreamId};
 
 const PREFIX: &str = "v3:label:";
 /// How long to wait for a new label, where the process that would write it may be gone.
@@ -23,13 +23,12 @@ pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// What this process knows of its store's label.
 #[derive(Default)]
 pub(super) struct Label {
-    /// Whether the label has been found to name the feed's cursor. The lock is held while a thread finds that out.
-    is_claimed: Mutex<bool>,
+    /// The term of the lease, if any, in which the label has been found to name the feed's cursor. The store may have changed while this
+    /// process stood by. The lock is held while a thread finds that out.
+    claimed: Mutex<Option<Option<Term>>>,
     /// The label that this process has given to a store without any.
     first: Mutex<Option<String>>,
     role: Mutex<Role>,
-    /// The mistake that ends the feed.
-    refusal: Mutex<Option<Error>>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -45,11 +44,6 @@ enum Role {
 }
 
 impl Label {
-    /// Fails if the feed has the wrong store.
-    pub(super) fn check(&self) -> Result<()> {
-        self.refusal.lock().clone().map_or(Ok(()), Err)
-    }
-
     /// Returns whether the store is known to be that of the process that delivers.
     pub(super) fn is_confirmed(&self) -> bool {
         matches!(*self.role.lock(), Role::Confirmed(_))
@@ -59,18 +53,15 @@ impl Label {
     pub(super) fn is_published(&self, tenure: Tenure, label: Option<&str>) -> bool {
         matches!(&*self.role.lock(), Role::Published(own, text) if (*own, Some(&**text)) == (tenure, label))
     }
-
-    fn refuse(&self, message: String) -> Error {
-        self.refusal.lock().get_or_insert(Error::Invalid(message)).clone()
-    }
 }
 
 impl Writer {
     /// Makes the label name the feed's cursor, unless the store belongs to another one. This must precede any other write.
     pub(super) fn claim_store(&self) -> StoreResult {
-        let mut is_claimed = self.label.is_claimed.lock();
-        self.label.check()?;
-        if *is_claimed {
+        let term = self.lease.get().and_then(|lease| lease.term());
+        let mut claimed = self.label.claimed.lock();
+        self.store.check()?;
+        if *claimed == Some(term) {
             return Ok(());
         }
         // The threads of many collections may have waited for an attempt that has failed.
@@ -84,7 +75,7 @@ impl Writer {
             // Without a transaction, the feed of another cursor may be doing the same. A comparison sees whose label has stayed.
             self.wants_comparison.store(true, Ordering::SeqCst);
         }
-        *is_claimed = true;
+        *claimed = Some(term);
         self.has_new_cursor.store(false, Ordering::SeqCst);
         Ok(())
     }
@@ -97,7 +88,7 @@ impl Writer {
                  it was given, or nothing. If a later release of stratalog has fed the store, upgrade this one",
                 StreamId::ALL
             );
-            return Err(self.label.refuse(message).into());
+            return Err(self.store.refuse(message).into());
         }
         let backend = self.ingest.backend()?;
         let mut names = backend.cursors(StreamId::ALL)?.into_iter().map(|cursor| cursor.name);
@@ -125,7 +116,7 @@ impl Writer {
             "cannot feed this store with cursor {own:?}, because it belongs to cursor {other:?}. Use that cursor, or another table. To \
              rename the cursor, stop its feed and retire {other:?} first. A copy of a store is accepted while its original is being fed"
         );
-        Err(self.label.refuse(message).into())
+        Err(self.store.refuse(message).into())
     }
 
     /// Writes and publishes a new label, unless the store and the board both have the one of this tenure.
@@ -135,7 +126,7 @@ impl Writer {
         }
         let [in_store, _] = found;
         if !in_store.is_some_and(|text| text.starts_with(&start_of_label(&self.cursor))) {
-            *self.label.is_claimed.lock() = false;
+            *self.label.claimed.lock() = None;
             self.claim_store()?;
         }
         let label = self.write_label()?;
@@ -166,7 +157,7 @@ impl Writer {
                          store a cursor of its own, or let the processes share one store",
                         self.cursor
                     );
-                    return Err(self.label.refuse(message).into());
+                    return Err(self.store.refuse(message).into());
                 }
             },
         };

@@ -93,7 +93,7 @@ impl Monitor {
     }
 
     fn check_delivery(&self) -> Result<()> {
-        self.writer.label.check()?;
+        self.writer.store.check()?;
         self.subscriptions.check_running().map_err(|error| match error {
             // Only a reset, or a log without the cursor, ends the subscriptions in this way.
             Error::Invalid(_) => Error::cursor_reset(StreamId::ALL, &self.writer.cursor),
@@ -144,8 +144,8 @@ impl Monitor {
 
     /// Retires the cursor that a feed has created before its store was refused, which would otherwise hold back purges.
     fn retire_unused_cursor(&self) {
-        let Writer { ingest, cursor, label, has_new_cursor, reports, .. } = &*self.writer;
-        if label.check().is_err()
+        let Writer { ingest, cursor, store, has_new_cursor, reports, .. } = &*self.writer;
+        if store.check().is_err()
             && has_new_cursor.swap(false, Ordering::SeqCst)
             && let Err(error) = ingest.retire_cursor(cursor)
         {
