@@ -19,8 +19,8 @@ pub(crate) fn ignore_sigxfsz() {
     let _ = flag::register(signal_hook::consts::SIGXFSZ, Arc::default());
 }
 
-/// A flag set by the first SIGINT or SIGTERM. A second signal terminates the process immediately.
-#[derive(Debug, Clone)]
+/// A flag set by the first SIGINT or SIGTERM. A second signal terminates the process immediately. The default is never set.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct StopSignal(Arc<AtomicBool>);
 
 impl StopSignal {

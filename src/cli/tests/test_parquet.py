@@ -90,7 +90,7 @@ def test_sample_survives_ingest_and_export(sample, writer):
     rows = duckdb.sql("select id, operation, document, metadata, embedding from 'out.parquet'").fetchall()
     assert len(rows) == len(sample)
     for (id, operation, document, metadata, embedding), record in zip(rows, sample):
-        assert (id, operation, document) == (record["id"], "ADD", record["document"])
+        assert (id, operation, document) == (record["id"], "UPSERT", record["document"])
         # Compared as text, because 1 == 1.0 == True.
         assert json.dumps(json.loads(metadata), sort_keys=True) == json.dumps(record["metadata"], sort_keys=True)
         assert np.float32(embedding).tobytes() == np.float32(record["embedding"]).tobytes()
@@ -142,22 +142,23 @@ def test_metadata_types():
         "date": ([moment.date(), None], "1969-12-31"),
         "local": (pa.array([moment, None], pa.timestamp("ns")), "1969-12-31T23:59:59.25"),
         "utc": (pa.array([moment, None], pa.timestamp("ms", "UTC")), "1969-12-31T23:59:59.25Z"),
+        "clock": ([moment.time(), None], "23:59:59.25"),
         "uuid": (pa.array([uuid.UUID(int=1).bytes, None], pa.uuid()), str(uuid.UUID(int=1))),
         "tags": ([["a", "b"], None], ["a", "b"]),
         "empty": (pa.array([[], None], pa.list_(pa.string())), {"#type": "string_list", "values": []}),
     }
     columns = {name: column for name, (column, _) in cases.items()}
-    columns |= {"id": pa.array([2**64 - 1, 0], pa.uint64()), "uri": [None, None]}
+    columns |= {"id": pa.array([2**64 - 1, 0], pa.uint64()), "uri": [None, None], "document": ["", None]}
     columns |= {"metadata": [{"page": 3}, None], "author": [{"names": ["n"]}, {"names": None}]}
     expected = {name: value for name, (_, value) in cases.items()} | {"page": 3, "author.names": ["n"]}
     assert ingest(columns) == [
-        {"id": str(2**64 - 1), "operation": "ADD", "metadata": expected},
-        {"id": "0", "operation": "ADD"},
+        {"id": str(2**64 - 1), "operation": "UPSERT", "document": "", "metadata": expected},
+        {"id": "0", "operation": "UPSERT"},
     ]
 
 
 def test_legacy_timestamps():
-    [record] = ingest({"id": [1], "t": [dt.datetime(2500, 1, 2, 3)]}, use_deprecated_int96_timestamps=True)
+    [record] = ingest({"id": [1], "t": [dt.datetime(2500, 1, 2, 3)]}, "--metadata-columns t", use_deprecated_int96_timestamps=True)
     assert record["metadata"] == {"t": "2500-01-02T03:00:00"}
 
 
@@ -166,7 +167,7 @@ def test_column_options():
     flags = "--id-column key --embedding-column vector --document-column text"
     [record] = ingest(columns, f"{flags} --metadata-columns operation --exclude-columns raw")
     metadata = {"id": 7, "operation": "x"}
-    assert record == {"id": "a", "operation": "ADD", "embedding": [1.0], "document": "t", "metadata": metadata}
+    assert record == {"id": "a", "operation": "UPSERT", "embedding": [1.0], "document": "t", "metadata": metadata}
 
 
 @pytest.mark.parametrize(
@@ -174,10 +175,12 @@ def test_column_options():
     [
         ({"x": [b""]}, "", 3, '"x" has the unsupported type BINARY'),
         ({"x": [decimal.Decimal("1.5")]}, "", 3, '"x" has the unsupported type DECIMAL'),
-        ({"x": [dt.time(1)]}, "", 3, '"x" has the unsupported type TIME'),
+        ({"x": [dt.timedelta(1)]}, "", 3, '"x" has the unsupported type duration'),
+        ({"x": [[dt.timedelta(1)]]}, "", 3, '"x" has the unsupported type duration'),
+        ({"x": [{"y": dt.timedelta(1)}]}, "", 3, '"x.y" has the unsupported type duration'),
         ({"x": [[[1]]]}, "", 3, '"x" has the unsupported type LIST'),
         ({"x": [[{"a": 1}]]}, "", 3, '"x" has the unsupported type LIST'),
-        ({"x": pa.array([[("k", 1)]], pa.map_(pa.string(), pa.int8()))}, "", 3, "unsupported type MAP"),
+        ({"x": pa.array([[("k", [1])]], pa.map_(pa.string(), pa.list_(pa.int8())))}, "", 3, "unsupported type MAP"),
         ({"x": [[0.5]]}, "", 2, "--embedding-column x"),
         ({"x": [1]}, "--document-column y", 2, 'no column "y"; the columns are x, id'),
         ({"x": [1]}, "--exclude-columns y", 2, 'no column "y"'),
@@ -190,7 +193,7 @@ def test_schema_is_checked_before_the_log_is_created(columns, flags, code, messa
     assert message in run(f"{INGEST} {flags}", code)
     assert not Path("log").exists()
     run(f"{INGEST} --exclude-columns x")
-    assert cat() == [{"id": "a", "operation": "ADD"}]
+    assert cat() == [{"id": "a", "operation": "UPSERT"}]
 
 
 @pytest.mark.parametrize("row", [5, 6])
@@ -201,7 +204,7 @@ def test_schema_is_checked_before_the_log_is_created(columns, flags, code, messa
         ("embedding", [1.0], [1.0, None], None),
         ("embedding", [1.0], [None], None),
         ("embedding", [1.0], [1e300], None),
-        ("embedding", [1], [2**31], None),
+        ("embedding", [1], [2**24 + 1], None),
         ("document", None, 1, None),
         ("operation", "ADD", "PUT", None),
         ("metadata", "{}", "[]", None),
@@ -210,7 +213,7 @@ def test_schema_is_checked_before_the_log_is_created(columns, flags, code, messa
     ],
 )
 def test_bad_value_stops_before_its_batch(row, name, good, bad, kind):
-    write({"id": range(row), name: pa.array([good] * (row - 1) + [bad], kind)}, row_group_size=3)
+    write({"id": range(row), "document": ["text"] * row} | {name: pa.array([good] * (row - 1) + [bad], kind)}, row_group_size=3)
     assert f'in.parquet, row {row}, column "{name}"' in run(f"{INGEST} --batch 2", 3)
     assert len(cat()) == 4
 
@@ -229,6 +232,7 @@ def test_resume_after_fixing_a_row():
 @pytest.mark.parametrize("flags", ["--document-column text", "--id-column key", "--exclude-columns text"])
 def test_load_refuses_other_column_flags(flags):
     columns = {"id": range(1000), "key": [f"k{n}" for n in range(1000)], "text": ["text"] * 1000}
+    columns["embedding"] = [[1.0]] * 1000
     records = ingest(columns, f"{flags} --load-id a")
     write(columns, compression="zstd", row_group_size=7)
     assert "checksum mismatch" in run(f"{INGEST} --load-id a", 3)

@@ -1,6 +1,7 @@
 //! Encodes Python records into batches.
 #![allow(unsafe_code, reason = "the buffer protocol exchanges raw pointers")]
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use pyo3::buffer::PyBuffer;
@@ -9,12 +10,14 @@ use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
 use pyo3::types::PyString;
 use stratalog::Error;
-use stratalog::ingest::{EmbeddingRef, EncodeError, Metadata, OperationRef};
+use stratalog::ingest::{EmbeddingRef, EncodeError, Metadata, MetadataValue, OperationRef, RecordView};
+use stratalog::internal::table::{self, CellError, Value};
 
+use crate::dicts::Dicts;
 use crate::errors::{exception, new_exception, unexpected_value};
 use crate::log::Log;
 use crate::room::Room;
-use crate::{metadata, record};
+use crate::{cell, record};
 
 /// Encoded records that are committed atomically.
 #[pyclass(frozen, module = "stratalog._native")]
@@ -37,23 +40,25 @@ impl Batch {
     /// Builds a batch for `log` from `OperationRecord` dicts and `LogRecord`s.
     #[staticmethod]
     fn from_dicts(py: Python<'_>, log: &Log, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
-        let mut batch = stratalog::Batch::new();
+        let (mut batch, mut dicts, mut with_nan) = (stratalog::Batch::new(), Dicts::default(), Vec::new());
         log.room()?.for_each(records, |room, index, item| {
             if let Ok(stored) = item.cast::<record::LogRecord>() {
                 batch.push(stored.get().0.record.payload());
             } else {
-                let record = record::from_dict(&item, room).map_err(|error| room.blame(py, index, error))?;
+                let record = dicts.read(&item, room).map_err(|error| room.blame(py, index, error))?;
+                with_nan.extend(has_nan(record.metadata.as_ref()).then_some(index));
                 push(&mut batch, index, &OperationRef::from(&record))?;
             }
             room.settle(&batch)
         })?;
-        Ok(Batch(batch.into()))
+        dicts.check()?;
+        Ok(Batch(clear_empty_cells(batch, &with_nan)?.into()))
     }
 
     /// Raises an exception unless an `OperationRecord` dict can be encoded.
     #[staticmethod]
     fn check(record: &Bound<'_, PyAny>) -> PyResult<()> {
-        let record = record::from_dict(record, &mut Room::unlimited())?;
+        let record = Dicts::default().read(record, &mut Room::unlimited())?;
         push(&mut stratalog::Batch::new(), 0, &OperationRef::from(&record))
     }
 
@@ -73,15 +78,18 @@ impl Batch {
     ) -> PyResult<Batch> {
         let py = ids.py();
         let room = &mut log.room()?;
-        let operation = record::operation(operation)?;
-        let ids: Vec<_> = strings("ids", ids, false, room)?.into_iter().flatten().collect();
+        let operation = table::read_operation(cell::read_name("operation", operation, room)?)
+            .map_err(|error| cell::refuse("operation", &error))?;
+        let ids = strings("ids", ids, |cell| table::read_id(cell).map(Some), room)?;
+        let ids: Vec<_> = ids.into_iter().flatten().collect();
         let (embeddings, missing) = embeddings.unzip();
         let missing = missing.unwrap_or_default();
         let matrix =
             embeddings.as_ref().map(|array| Matrix::new(array, ids.len(), missing.len())).transpose()?;
         room.take(matrix.as_ref().map_or(0, |matrix| matrix.values.len()), size_of::<f32>())?;
-        let documents = documents.map(|column| strings("documents", column, true, room)).transpose()?;
-        let uris = uris.map(|column| strings("uris", column, true, room)).transpose()?;
+        let documents =
+            documents.map(|column| strings("documents", column, table::read_text, room)).transpose()?;
+        let uris = uris.map(|column| strings("uris", column, table::read_text, room)).transpose()?;
         let metadatas = metadatas.map(|column| dicts(column, room)).transpose()?;
         let check_len = |column: &str, len: Option<usize>| match len {
             Some(len) if len != ids.len() => {
@@ -106,27 +114,30 @@ impl Batch {
                 record.metadata = metadatas.as_ref().and_then(|column| column.get(index)?.as_ref());
                 push(&mut batch, index, &record)?;
             }
-            Ok(Batch(batch.into()))
+            let with_nan =
+                metadatas.iter().flatten().enumerate().filter(|(_, metadata)| has_nan(metadata.as_ref()));
+            let with_nan: Vec<_> = with_nan.map(|(index, _)| index).collect();
+            Ok(Batch(clear_empty_cells(batch, &with_nan)?.into()))
         })
     }
 }
 
-/// Reads a column of strings without copying them.
+/// Reads a column of strings without copying them. `convert` gets any other cell.
 fn strings(
     name: &str,
     column: &Bound<'_, PyAny>,
-    is_nullable: bool,
+    convert: impl Fn(Value) -> Result<Option<String>, CellError>,
     room: &mut Room,
 ) -> PyResult<Vec<Option<PyBackedStr>>> {
     let mut texts = Vec::new();
     room.for_each(column, |room, index, item| {
-        if is_nullable && item.is_none() {
-            texts.push(None);
-        } else if item.is_instance_of::<PyString>() {
+        if item.is_instance_of::<PyString>() {
             room.take(item.len()?, 1)?;
             texts.push(Some(item.extract()?));
         } else {
-            return Err(unexpected_value(&format!("{name}[{index}]"), "str", item.get_type()));
+            let text = convert(cell::read(name, &item, room)?)
+                .map_err(|error| cell::refuse(&format!("{name}[{index}]"), &error))?;
+            texts.push(text.map(|text| PyString::new(item.py(), &text).try_into()).transpose()?);
         }
         Ok(())
     })?;
@@ -136,11 +147,49 @@ fn strings(
 fn dicts(column: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<Vec<Option<Metadata>>> {
     let mut metadatas = Vec::new();
     room.for_each(column, |room, index, dict| {
-        metadatas
-            .push(metadata::from_dict(&dict, room).map_err(|error| room.blame(dict.py(), index, error))?);
+        let convert = |cell| table::read_metadata(cell).map_err(|error| cell::refuse("metadata", &error));
+        let metadata = cell::read_metadata(&dict, room).and_then(convert);
+        metadatas.push(metadata.map_err(|error| room.blame(dict.py(), index, error))?);
         Ok(())
     })?;
     Ok(metadatas)
+}
+
+fn is_nan(value: &MetadataValue) -> bool {
+    value.as_float().is_some_and(f64::is_nan)
+}
+
+fn has_nan(metadata: Option<&Metadata>) -> bool {
+    metadata.is_some_and(|metadata| metadata.iter().any(|(_, value)| is_nan(value)))
+}
+
+/// Takes a NaN for a missing value if its key has texts in the batch. `with_nan` lists the records to look at, in order.
+///
+/// A data frame that has been copied between processes no longer has `numpy.nan` itself in its empty cells.
+fn clear_empty_cells(batch: stratalog::Batch, with_nan: &[usize]) -> PyResult<stratalog::Batch> {
+    if with_nan.is_empty() {
+        return Ok(batch);
+    }
+    let decode = |payload: &[u8]| RecordView::decode(payload.to_vec().into()).ok();
+    let metadatas = batch.iter().filter_map(|payload| Some(decode(payload)?.metadata()?.to_metadata()));
+    let text_keys: HashSet<_> =
+        metadatas.flatten().filter(|(_, value)| value.as_str().is_some()).map(|(key, _)| key).collect();
+    let mut cleared = stratalog::Batch::new();
+    for (index, payload) in batch.iter().enumerate() {
+        let Some(view) = with_nan.binary_search(&index).ok().and_then(|_| decode(payload)) else {
+            cleared.push(payload);
+            continue;
+        };
+        let mut record = view.to_record();
+        let clear = |(key, value)| {
+            if is_nan(&value) && text_keys.contains(&key) { (key, MetadataValue::Null) } else { (key, value) }
+        };
+        record.metadata = record
+            .metadata
+            .and_then(|metadata| Vec::from_iter(metadata.into_iter().map(clear)).try_into().ok());
+        push(&mut cleared, index, &OperationRef::from(&record))?;
+    }
+    Ok(cleared)
 }
 
 pub(crate) fn push(batch: &mut stratalog::Batch, index: usize, record: &OperationRef<'_>) -> PyResult<()> {

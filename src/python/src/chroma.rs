@@ -6,8 +6,9 @@ use pyo3::types::{PyDict, PyList};
 use stratalog::ingest::{self, Encoding, Metadata, MetadataValue, Operation, OperationRecord, OperationRef};
 
 use crate::batch::{self, Batch};
+use crate::dicts::Dicts;
 use crate::errors::{invalid_argument, unexpected_value};
-use crate::record::{self, numpy};
+use crate::record::numpy;
 use crate::{metadata, records::Records};
 
 const DOCUMENT: &str = "chroma:document";
@@ -39,12 +40,14 @@ impl ChromaCodec {
     /// Encodes Chroma `OperationRecord`s as a batch.
     fn batch(&self, log: &crate::log::Log, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
         let mut batch = stratalog::Batch::new();
+        let mut dicts = Dicts::default();
         log.room()?.for_each(records, |room, index, item| {
-            let record = record::from_dict(&item, room).and_then(extract_text_fields);
+            let record = dicts.read(&item, room).and_then(extract_text_fields);
             let record = record.map_err(|error| room.blame(records.py(), index, error))?;
             batch::push(&mut batch, index, &OperationRef::from(&record))?;
             room.settle(&batch)
         })?;
+        dicts.check()?;
         Ok(Batch(batch.into()))
     }
 

@@ -1,16 +1,14 @@
-//! Converts individual records to and from Python objects.
+//! Converts individual records to Python objects.
 
 use bytes::Bytes;
-use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyDict, PyFloat, PyList, PyString, PyType};
-use stratalog::ingest::{self, Embedding, Encoding, Operation, OperationRecord, RecordView};
+use pyo3::types::{PyDict, PyType};
+use stratalog::ingest::{self, Encoding, RecordView};
 use stratalog::{LogOffset, SeqId, StreamId};
 
-use crate::errors::{decode_error, invalid_argument, unexpected_value};
+use crate::errors::decode_error;
 use crate::memory::Memory;
-use crate::room::Room;
 use crate::{interpreter, metadata};
 
 /// Converts a stream or producer ID to a `uuid.UUID`. A string would be taken for a name, or rejected, if it were
@@ -210,117 +208,4 @@ pub(crate) fn numpy<'py>(py: Python<'py>, bytes: Bytes, dtype: &str) -> PyResult
         return py.import("numpy")?.call_method1("empty", (0, dtype)); // `frombuffer` rejects an empty buffer.
     }
     FROM_BUFFER.import(py, "numpy", "frombuffer")?.call1((Memory(bytes), dtype))
-}
-
-/// Parses an `OperationRecord` dict. The operation and encoding may be strings or Chroma's enums.
-pub(crate) fn from_dict(item: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<OperationRecord> {
-    let Ok(dict) = item.cast::<PyDict>() else {
-        return Err(unexpected_value("record", "a dict", item.get_type()));
-    };
-    let mut record = OperationRecord::upsert(String::new());
-    let mut id = None;
-    let mut embedding = None;
-    for (key, value) in dict {
-        let Ok(key) = key.cast::<PyString>() else { return Err(unexpected_value("record", "str keys", key)) };
-        match key.to_str()? {
-            "id" => id = Some(string("id", &value, room)?),
-            "operation" => record.operation = operation(&value)?,
-            "encoding" => record.encoding = encoding(&value)?,
-            "embedding" => embedding = Some(value).filter(|value| !value.is_none()),
-            "document" => record.document = optional_string("document", &value, room)?,
-            "uri" => record.uri = optional_string("uri", &value, room)?,
-            "metadata" => record.metadata = metadata::from_dict(&value, room)?,
-            other => {
-                let expected = "the keys id, operation, embedding, encoding, document, uri or metadata";
-                return Err(unexpected_value("record", expected, format!("{other:?}")));
-            }
-        }
-    }
-    record.id = id.ok_or_else(|| invalid_argument("missing required key \"id\""))?;
-    if let Some(value) = embedding {
-        let vector = parse_embedding(&value, record.encoding, room)?;
-        record.encoding = Some(vector.encoding());
-        record.embedding = Some(vector);
-    }
-    Ok(record)
-}
-
-fn optional_string(field: &str, value: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<Option<String>> {
-    if value.is_none() { Ok(None) } else { string(field, value, room).map(Some) }
-}
-
-fn string(field: &str, value: &Bound<'_, PyAny>, room: &mut Room) -> PyResult<String> {
-    room.string(value.cast().map_err(|_| unexpected_value(field, "str", value.get_type()))?)
-}
-
-/// Parses a case-insensitive operation name, or an enum member with such a value.
-pub(crate) fn operation(value: &Bound<'_, PyAny>) -> PyResult<Operation> {
-    let expected = "\"add\", \"update\", \"upsert\" or \"delete\"";
-    let name = variant_name(value).map_err(|_| unexpected_value("operation", expected, value))?;
-    Operation::from_name(&name).ok_or_else(|| unexpected_value("operation", expected, value))
-}
-
-fn encoding(value: &Bound<'_, PyAny>) -> PyResult<Option<Encoding>> {
-    if value.is_none() {
-        return Ok(None);
-    }
-    let error = || unexpected_value("encoding", "\"float32\", \"int32\" or None", value);
-    Encoding::from_name(&variant_name(value).map_err(|_| error())?).ok_or_else(error).map(Some)
-}
-
-fn variant_name(value: &Bound<'_, PyAny>) -> PyResult<String> {
-    let name: String = match value.cast::<PyString>() {
-        Ok(name) => name.to_str()?.to_owned(),
-        Err(_) => value.getattr("_value_")?.extract()?,
-    };
-    Ok(name.to_uppercase())
-}
-
-/// Parses an array or sequence. Without an `encoding`, int32 arrays stay int32 and the rest become float32.
-fn parse_embedding(
-    value: &Bound<'_, PyAny>,
-    encoding: Option<Encoding>,
-    room: &mut Room,
-) -> PyResult<Embedding> {
-    static NDARRAY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
-
-    let py = value.py();
-    // The most common inputs avoid the call into Python.
-    if encoding != Some(Encoding::Int32) {
-        if let Ok(list) = value.cast_exact::<PyList>()
-            && room.fits(list.len(), size_of::<f32>())
-            && let Some(floats) = list.iter().map(|item| Some(item.cast::<PyFloat>().ok()?.value())).collect()
-        {
-            return to_float32(floats);
-        }
-        // A subclass may have a mask, and PyO3 mistakes big-endian formats for native ones.
-        if value.is_exact_instance(NDARRAY.import(py, "numpy", "ndarray")?)
-            && let Ok(floats) = PyBuffer::<f32>::get(value)
-            && (floats.format(), floats.dimensions()) == (c"f", 1)
-            && room.fits(floats.item_count(), size_of::<f32>())
-        {
-            return floats.to_vec(py).map(Embedding::F32);
-        }
-    }
-    let arrays = py.import("stratalog._arrays")?;
-    room.take(interpreter::call(&arrays.getattr("count_numbers")?, (value,))?.extract()?, size_of::<f32>())?;
-    let convert = arrays.getattr("vector")?;
-    let array = interpreter::call(&convert, (value, encoding.map(|encoding| encoding.name())))?;
-    match PyBuffer::<f32>::get(&array) {
-        Ok(floats) => floats.to_vec(py).map(Embedding::F32),
-        Err(_) => PyBuffer::<i32>::get(&array)?.to_vec(py).map(Embedding::I32),
-    }
-}
-
-/// Converts to float32, rejecting finite values that would overflow.
-fn to_float32(floats: Vec<f64>) -> PyResult<Embedding> {
-    let values: Vec<f32> = floats.iter().map(|float| *float as f32).collect();
-    let infinities = values.iter().filter(|float| float.is_infinite()).count();
-    if infinities > 0
-        && let Some(overflow) =
-            floats.iter().find(|float| float.is_finite() && (**float as f32).is_infinite())
-    {
-        return Err(unexpected_value("embedding", "values in the float32 range", format!("{overflow:?}")));
-    }
-    Ok(Embedding::F32(values))
 }

@@ -10,6 +10,7 @@ use crate::errors::exception;
 use crate::interpreter;
 
 /// The limits of a batch, and a lower bound of its size so far.
+#[derive(Clone)]
 pub(crate) struct Room {
     max_records: usize,
     max_bytes: u64,

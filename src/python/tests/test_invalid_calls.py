@@ -48,14 +48,14 @@ INVALID_CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
         "embeddings: expected values in the float32 range",
         lambda ingest: ingest.collection("a").append_columns(["b"], embeddings=1e300),
     ),
-    "an array as a value": (
+    "a matrix as a value": (
         'record 1: metadata "x"',
         lambda ingest: ingest.collection("a").append(
-            [{"id": "b"}, {"id": "c", "metadata": {"x": np.ones(1)}}]
+            [{"id": "b"}, {"id": "c", "metadata": {"x": np.ones((1, 1))}}]
         ),
     ),
     "a missing ID": (
-        "record 2: missing required key .id.",
+        "record 2: missing field .id.",
         lambda ingest: ingest.collection("a").append([{"id": "b"}, {"id": "c"}, {}]),
     ),
     "strings as numbers": (

@@ -79,7 +79,8 @@ struct Token {
 impl Token {
     fn read_all(path: &Path) -> Result<Vec<Token>, ConfigError> {
         // The error omits the path because it may be the token itself, given by mistake.
-        let contents = std::fs::read_to_string(path)
+        let contents = std::fs::File::open(path)
+            .and_then(|file| std::io::read_to_string(encoding_rs_io::DecodeReaderBytes::new(file)))
             .map_err(|error| ConfigError(format!("failed to read token_file: {error}")))?;
         let mut tokens = Vec::<Token>::new();
         let path = path.display();

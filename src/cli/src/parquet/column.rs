@@ -1,17 +1,13 @@
 //! Reads the values of one column, a row at a time.
 
 use half::f16;
-use jiff::Timestamp;
-use jiff::tz::Offset;
 use parquet::basic::{ConvertedType, LogicalType, TimeUnit, Type as PhysicalType};
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
 use parquet::data_type::{DataType, Int96};
 use parquet::schema::types::ColumnDescriptor;
-use stratalog::ingest::{Embedding, MetadataValue};
+use stratalog::internal::table::{List, Time, Value, read_id};
 use uuid::Uuid;
 
-const NANOS_PER_SECOND: i128 = 1_000_000_000;
-const NANOS_PER_DAY: i128 = 86_400 * NANOS_PER_SECOND;
 /// The Julian day number of 1970-01-01.
 const UNIX_EPOCH_DAY: i128 = 2_440_588;
 
@@ -22,77 +18,57 @@ pub(super) enum Annotation {
     None,
     Unsigned,
     Uuid,
-    Date,
-    Timestamp {
-        unit_nanos: i128,
-        is_utc: bool,
-    },
+    /// A kind of time, and the nanoseconds in its unit.
+    Time(Time, i128),
 }
 
 impl Annotation {
     /// Fails with the name of the column's type if a record cannot store it.
     pub(super) fn of(column: &ColumnDescriptor) -> Result<Annotation, String> {
         use ConvertedType as C;
-        let timestamp = |unit_nanos, is_utc| Annotation::Timestamp { unit_nanos, is_utc };
+        let nanos = |unit: &TimeUnit| match unit {
+            TimeUnit::MILLIS => 1_000_000,
+            TimeUnit::MICROS => 1_000,
+            TimeUnit::NANOS => 1,
+        };
         // The crate derives the converted type from the logical type where the two correspond.
         Ok(match (column.logical_type_ref(), column.converted_type()) {
-            (Some(LogicalType::Timestamp(time)), _) => {
-                let unit_nanos = match time.unit {
-                    TimeUnit::MILLIS => 1_000_000,
-                    TimeUnit::MICROS => 1_000,
-                    TimeUnit::NANOS => 1,
-                };
-                timestamp(unit_nanos, time.is_adjusted_to_u_t_c)
-            }
+            (Some(LogicalType::Timestamp(time)), _) => Annotation::Time(
+                if time.is_adjusted_to_u_t_c { Time::Utc } else { Time::Local },
+                nanos(&time.unit),
+            ),
+            (Some(LogicalType::Time(time)), _) => Annotation::Time(Time::OfDay, nanos(&time.unit)),
             (Some(LogicalType::Uuid), _) => Annotation::Uuid,
             (Some(LogicalType::Float16 | LogicalType::Unknown), _)
             | (_, C::UTF8 | C::ENUM | C::JSON | C::INT_8 | C::INT_16 | C::INT_32 | C::INT_64) => {
                 Annotation::None
             }
             (_, C::UINT_8 | C::UINT_16 | C::UINT_32 | C::UINT_64) => Annotation::Unsigned,
-            (_, C::DATE) => Annotation::Date,
-            (_, C::TIMESTAMP_MILLIS) => timestamp(1_000_000, true),
-            (_, C::TIMESTAMP_MICROS) => timestamp(1_000, true),
+            (_, C::DATE) => Annotation::Time(Time::Date, Time::NANOS_PER_DAY),
+            (_, C::TIMESTAMP_MILLIS) => Annotation::Time(Time::Utc, nanos(&TimeUnit::MILLIS)),
+            (_, C::TIMESTAMP_MICROS) => Annotation::Time(Time::Utc, nanos(&TimeUnit::MICROS)),
             (None, C::NONE) => match column.physical_type() {
                 PhysicalType::BYTE_ARRAY | PhysicalType::FIXED_LEN_BYTE_ARRAY => return Err("BINARY".into()),
                 _ => Annotation::None,
             },
-            (Some(LogicalType::Time(_)), _) => return Err("TIME".into()),
             (Some(other), C::NONE) => return Err(format!("{other:?}")),
             (_, other) => return Err(other.to_string()),
         })
     }
 
-    fn integers(self, values: Vec<i64>) -> Result<Values, String> {
-        Ok(match self {
-            Annotation::Unsigned => Values::UInt(values.into_iter().map(i64::cast_unsigned).collect()),
-            Annotation::Date => Values::Str(try_map(values, |days| {
-                Ok(Offset::UTC.to_datetime(timestamp(i128::from(days) * NANOS_PER_DAY)?).date().to_string())
-            })?),
-            Annotation::Timestamp { unit_nanos, is_utc } => {
-                Values::Str(try_map(values, |time| format_time(i128::from(time) * unit_nanos, is_utc))?)
-            }
-            Annotation::None | Annotation::Uuid => Values::Int(values),
-        })
+    fn integer(self, value: i64) -> Value {
+        match self {
+            Annotation::Unsigned => Value::integer(value.cast_unsigned().into()),
+            Annotation::Time(kind, unit_nanos) => kind.at(i128::from(value) * unit_nanos),
+            Annotation::None | Annotation::Uuid => value.into(),
+        }
     }
 }
 
-fn timestamp(unix_nanos: i128) -> Result<Timestamp, String> {
-    let seconds = unix_nanos / NANOS_PER_SECOND;
-    let nanos = unix_nanos % NANOS_PER_SECOND;
-    let time = i64::try_from(seconds).ok().and_then(|seconds| Timestamp::new(seconds, nanos as i32).ok());
-    time.ok_or_else(|| "expected a time between the years -9999 and 9999".to_owned())
-}
-
-fn format_time(unix_nanos: i128, is_utc: bool) -> Result<String, String> {
-    let time = timestamp(unix_nanos)?;
-    Ok(if is_utc { time.to_string() } else { Offset::UTC.to_datetime(time).to_string() })
-}
-
-/// Formats a legacy timestamp. `Int96::to_nanos` would wrap around after the year 2262.
-fn format_int96(time: Int96) -> Result<String, String> {
+/// Reads a legacy timestamp. `Int96::to_nanos` would wrap around after the year 2262.
+fn read_int96(time: Int96) -> Value {
     let [low, high, day] = [0, 1, 2].map(|index| i128::from(time.data()[index]));
-    format_time((day - UNIX_EPOCH_DAY) * NANOS_PER_DAY + (high << 32 | low), false)
+    Time::Local.at((day - UNIX_EPOCH_DAY) * Time::NANOS_PER_DAY + (high << 32 | low))
 }
 
 fn try_map<T, U>(values: Vec<T>, convert: impl FnMut(T) -> Result<U, String>) -> Result<Vec<U>, String> {
@@ -103,60 +79,107 @@ fn try_map<T, U>(values: Vec<T>, convert: impl FnMut(T) -> Result<U, String>) ->
 pub(super) struct Column {
     reader: ColumnReader,
     annotation: Annotation,
+    /// Whether a column of 32-bit integers is one of signed numbers of that width, and not of narrower ones.
+    has_int32: bool,
     levels: Levels,
 }
 
 impl Column {
     pub(super) fn new(reader: ColumnReader, descriptor: &ColumnDescriptor, annotation: Annotation) -> Column {
-        let element = (descriptor.max_rep_level() > 0).then(|| descriptor.repeated_ancestor_def_level());
-        let levels = Levels { element, definition: Vec::new(), repetition: Vec::new(), is_null: false };
-        Column { reader, annotation, levels }
+        let levels = Levels {
+            element: (descriptor.max_rep_level() > 0).then(|| descriptor.repeated_ancestor_def_level()),
+            value: descriptor.max_def_level(),
+            definition: Vec::new(),
+            repetition: Vec::new(),
+        };
+        let has_int32 = matches!(annotation, Annotation::None)
+            && matches!(descriptor.converted_type(), ConvertedType::NONE | ConvertedType::INT_32);
+        Column { reader, annotation, has_int32, levels }
     }
 
-    /// Returns the next row's cell, or `None` if it is null.
-    pub(super) fn next_cell(&mut self) -> Result<Option<Cell>, String> {
-        let Column { reader, annotation, levels } = self;
-        let values = match reader {
-            ColumnReader::BoolColumnReader(reader) => Values::Bool(levels.read(reader)?),
+    /// Returns the next row's cell. If that is to be an embedding, a list of 32-bit numbers keeps its type.
+    pub(super) fn next_cell(&mut self, is_embedding: bool) -> Result<Value, String> {
+        let values = self.next_values(is_embedding)?;
+        Ok(match (self.levels.element, values) {
+            _ if self.levels.is_null() => Value::MISSING,
+            (None, values) => values.into_cells().next().unwrap_or(Value::MISSING),
+            (Some(_), _) if self.levels.elements().any(|is_present| !is_present) => {
+                List::from_iter([Value::MISSING]).finish()
+            }
+            (Some(_), Values::F32(floats)) if is_embedding => Value::Embedding(floats.into()),
+            (Some(_), Values::I32(integers)) => Value::Embedding(integers.into()),
+            (Some(_), Values::F64(floats)) if !floats.is_empty() => floats.into(),
+            (Some(_), values) => List::from_iter(values.into_cells()).finish(),
+        })
+    }
+
+    /// Returns the next row's map, of which this column has the values.
+    pub(super) fn next_map(&mut self, keys: &mut Column) -> Result<Value, String> {
+        let (names, mut values) =
+            (keys.next_values(false)?.into_cells(), self.next_values(false)?.into_cells());
+        if keys.levels.is_null() {
+            return Ok(Value::MISSING);
+        }
+        if keys.levels.elements().any(|is_present| !is_present)
+            || keys.levels.elements().count() != self.levels.elements().count()
+        {
+            return Err("expected a map with a key for each value".to_owned());
+        }
+        let entry = |(name, is_present): (Value, bool)| {
+            let name = read_id(name).map_err(|error| format!("a key of the map: {}", error.reason))?;
+            Ok((name, is_present.then(|| values.next()).flatten().unwrap_or(Value::MISSING)))
+        };
+        names.zip(self.levels.elements()).map(entry).collect::<Result<_, _>>().map(Value::Object)
+    }
+
+    /// Advances to the next row, and returns those of its values that are not null.
+    fn next_values(&mut self, is_embedding: bool) -> Result<Values, String> {
+        let Column { reader, annotation, has_int32, levels } = self;
+        Ok(match reader {
             ColumnReader::FloatColumnReader(reader) => Values::F32(levels.read(reader)?),
             ColumnReader::DoubleColumnReader(reader) => Values::F64(levels.read(reader)?),
-            ColumnReader::Int64ColumnReader(reader) => annotation.integers(levels.read(reader)?)?,
+            ColumnReader::Int32ColumnReader(reader) if is_embedding && *has_int32 => {
+                Values::I32(levels.read(reader)?)
+            }
             ColumnReader::Int32ColumnReader(reader) => {
-                let widen = |value: i32| match annotation {
-                    Annotation::Unsigned => i64::from(value.cast_unsigned()),
-                    _ => i64::from(value),
-                };
-                annotation.integers(levels.read(reader)?.into_iter().map(widen).collect())?
+                Values::of(levels.read(reader)?, |value| match annotation {
+                    Annotation::Unsigned => value.cast_unsigned().into(),
+                    _ => annotation.integer(value.into()),
+                })
             }
-            ColumnReader::Int96ColumnReader(reader) => {
-                Values::Str(try_map(levels.read(reader)?, format_int96)?)
+            ColumnReader::Int64ColumnReader(reader) => {
+                Values::of(levels.read(reader)?, |value| annotation.integer(value))
             }
+            ColumnReader::Int96ColumnReader(reader) => Values::of(levels.read(reader)?, read_int96),
+            ColumnReader::BoolColumnReader(reader) => Values::of(levels.read(reader)?, Value::from),
             ColumnReader::ByteArrayColumnReader(reader) => {
-                Values::Str(try_map(levels.read(reader)?, |text| {
-                    str::from_utf8(text.data()).map(str::to_owned).map_err(|error| error.to_string())
+                Values::Cells(try_map(levels.read(reader)?, |text| {
+                    str::from_utf8(text.data()).map(Value::from).map_err(|error| error.to_string())
                 })?)
             }
             ColumnReader::FixedLenByteArrayColumnReader(reader) => match annotation {
-                Annotation::Uuid => Values::Str(try_map(levels.read(reader)?, |id| {
-                    Uuid::from_slice(id.data()).map(|id| id.to_string()).map_err(|error| error.to_string())
+                Annotation::Uuid => Values::Cells(try_map(levels.read(reader)?, |id| {
+                    Uuid::from_slice(id.data())
+                        .map(|id| id.to_string().into())
+                        .map_err(|error| error.to_string())
                 })?),
                 _ => Values::F32(try_map(levels.read(reader)?, |float| {
                     let bytes = float.data().try_into().map_err(|_| "expected a 16-bit float")?;
                     Ok(f16::from_le_bytes(bytes).to_f32())
                 })?),
             },
-        };
-        Ok((!levels.is_null).then_some(Cell { values, is_list: levels.element.is_some() }))
+        })
     }
 }
 
 /// The definition and repetition levels of the current row, which encode its nulls and list boundaries.
 struct Levels {
-    /// For a list, the lowest definition level at which it has an element. The level below is an empty list.
+    /// For a list or a map, the lowest definition level at which it has an element. The level below is an empty one.
     element: Option<i16>,
+    /// The definition level of a value that is not null.
+    value: i16,
     definition: Vec<i16>,
     repetition: Vec<i16>,
-    is_null: bool,
 }
 
 impl Levels {
@@ -165,103 +188,49 @@ impl Levels {
         self.definition.clear();
         self.repetition.clear();
         let mut values = Vec::new();
-        let (rows, _, levels) = reader
+        let (rows, _, _) = reader
             .read_records(1, Some(&mut self.definition), Some(&mut self.repetition), &mut values)
             .map_err(|error| error.to_string())?;
         if rows != 1 {
             return Err("the column ends before its row group does".to_owned());
         }
-        self.is_null = match (self.element, self.definition.as_slice()) {
-            _ if values.len() == levels => false,
-            (None, _) => true,
-            (Some(element), [level]) if *level < element => *level < element - 1,
-            (Some(_), _) => return Err("expected a list without null elements".to_owned()),
-        };
         Ok(values)
     }
+
+    /// Returns whether the whole cell is null.
+    fn is_null(&self) -> bool {
+        let lowest = self.element.map_or(self.value, |element| element - 1);
+        self.definition.first().is_some_and(|level| *level < lowest)
+    }
+
+    /// Returns whether each element of a list or a map has a value.
+    fn elements(&self) -> impl Iterator<Item = bool> {
+        let is_empty = self.definition.first().copied() < self.element;
+        let levels = if is_empty { &[] } else { self.definition.as_slice() };
+        levels.iter().map(|level| *level == self.value)
+    }
 }
 
+/// The values of a row. Those that can make an embedding keep their type, because it has many.
 enum Values {
-    Bool(Vec<bool>),
-    Int(Vec<i64>),
-    UInt(Vec<u64>),
     F32(Vec<f32>),
     F64(Vec<f64>),
-    Str(Vec<String>),
+    I32(Vec<i32>),
+    Cells(Vec<Value>),
 }
 
-/// A single value or a list.
-pub(super) struct Cell {
-    values: Values,
-    is_list: bool,
-}
-
-impl Cell {
-    pub(super) fn into_string(mut self) -> Result<String, String> {
-        match &mut self.values {
-            Values::Str(values) if !self.is_list => Ok(values.pop().unwrap_or_default()),
-            _ => Err(self.mismatch("a string")),
-        }
+impl Values {
+    fn of<T>(values: Vec<T>, convert: impl FnMut(T) -> Value) -> Values {
+        Values::Cells(values.into_iter().map(convert).collect())
     }
 
-    /// Returns a string, or an integer in decimal.
-    pub(super) fn into_id(self) -> Result<String, String> {
-        match (&self.values, self.is_list) {
-            (Values::Int(values), false) => Ok(values.iter().map(i64::to_string).collect()),
-            (Values::UInt(values), false) => Ok(values.iter().map(u64::to_string).collect()),
-            (Values::Str(_), false) => self.into_string(),
-            _ => Err(self.mismatch("a string or an integer")),
-        }
-    }
-
-    /// Returns a vector. Like numbers in JSON Lines, 64-bit floats are rounded to the nearest `f32`.
-    pub(super) fn into_embedding(self) -> Result<Embedding, String> {
-        match self.values {
-            Values::F32(values) if self.is_list => Ok(values.into()),
-            Values::F64(values) if self.is_list => {
-                match values.iter().find(|value| value.is_finite() && (**value as f32).is_infinite()) {
-                    Some(value) => Err(format!("{value:e} is out of range for a 32-bit float")),
-                    None => Ok(Embedding::F32(values.iter().map(|value| *value as f32).collect())),
-                }
-            }
-            Values::Int(values) if self.is_list => narrow(values).map(Embedding::I32),
-            Values::UInt(values) if self.is_list => narrow(values).map(Embedding::I32),
-            _ => Err(self.mismatch("a list of numbers")),
-        }
-    }
-
-    pub(super) fn into_metadata(self) -> Result<MetadataValue, String> {
-        fn value<T>(mut values: Vec<T>, is_list: bool) -> MetadataValue
-        where
-            MetadataValue: From<T> + From<Vec<T>>,
-        {
-            values.pop_if(|_| !is_list).map_or_else(|| values.into(), MetadataValue::from)
-        }
-        Ok(match self.values {
-            Values::Bool(values) => value(values, self.is_list),
-            Values::Int(values) => value(values, self.is_list),
-            Values::UInt(values) => value::<i64>(narrow(values)?, self.is_list),
-            Values::F32(values) => value::<f64>(values.into_iter().map(f64::from).collect(), self.is_list),
-            Values::F64(values) => value(values, self.is_list),
-            Values::Str(values) => value(values, self.is_list),
-        })
-    }
-
-    fn mismatch(&self, expected: &str) -> String {
-        let (one, many) = match self.values {
-            Values::Bool(_) => ("a boolean", "a list of booleans"),
-            Values::Int(_) | Values::UInt(_) => ("an integer", "a list of integers"),
-            Values::F32(_) | Values::F64(_) => ("a float", "a list of floats"),
-            Values::Str(_) => ("a string", "a list of strings"),
+    fn into_cells(self) -> std::vec::IntoIter<Value> {
+        let cells: Vec<_> = match self {
+            Values::F32(floats) => floats.into_iter().map(|float| f64::from(float).into()).collect(),
+            Values::F64(floats) => floats.into_iter().map(Value::from).collect(),
+            Values::I32(integers) => integers.into_iter().map(Value::from).collect(),
+            Values::Cells(cells) => cells,
         };
-        format!("expected {expected}, found {}", if self.is_list { many } else { one })
+        cells.into_iter()
     }
-}
-
-/// Converts integers to a signed type with a smaller range.
-fn narrow<T: Copy + std::fmt::Display, U: TryFrom<T>>(values: Vec<T>) -> Result<Vec<U>, String> {
-    let bits = 8 * size_of::<U>();
-    try_map(values, |value| {
-        U::try_from(value).map_err(|_| format!("{value} is out of range for a signed {bits}-bit integer"))
-    })
 }

@@ -103,7 +103,10 @@ impl ConnectionArgs {
 
     fn read(path: &std::path::Path) -> Result<String, CliError> {
         std::fs::File::open(path)
-            .and_then(|file| std::io::read_to_string(std::io::Read::take(file, Self::MAX_FILE_BYTES)))
+            .map(|file| {
+                encoding_rs_io::DecodeReaderBytes::new(std::io::Read::take(file, Self::MAX_FILE_BYTES))
+            })
+            .and_then(std::io::read_to_string)
             .map_err(CliError::io("read", path))
     }
 }

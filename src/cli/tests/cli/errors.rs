@@ -210,9 +210,3 @@ fn parquet_names_the_missing_feature() {
     run(&format!("export {log} --output {file}")).fails_with(2, "`parquet` feature");
     assert!(!dir.path("log").exists());
 }
-
-#[test]
-fn column_options_require_parquet() {
-    let line = format!("ingest --log {} --id-column key", TestDir::new().arg("log"));
-    run(&line).fails_with(2, "only to Parquet files");
-}

@@ -155,7 +155,7 @@ fn malformed_input_is_reported_with_location() {
             b"{\"id\":\"a\",\"operation\":\"ADD\"}{\"id\":\"b\",\"operation\":\"ADD\"}".to_vec(),
             "two:1",
         ),
-        ("list", b"[{\"id\":\"a\",\"operation\":\"ADD\"}]".to_vec(), "list:1: column 1"),
+        ("list", b"[{\"id\":\"a\",\"operation\":\"ADD\"}]".to_vec(), "list:1: expected JSON Lines"),
     ];
     for (name, content, expected) in inputs {
         let file = tmp.file(name, &content);
@@ -251,15 +251,6 @@ fn gzip_allows_zero_padding_but_not_trailing_garbage() {
         let file = tmp.file("trailing.gz", &[compressed.as_slice(), tail].concat());
         run(&format!("ingest {file} --dir {dir}")).failure(3);
     }
-}
-
-#[test]
-fn boms_in_concatenated_files_are_ignored() {
-    let tmp = TestDir::new();
-    let dir = tmp.arg("log");
-    let part = |range| [b"\xef\xbb\xbf".to_vec(), numbered(range)].concat();
-    run_with(&format!("ingest --dir {dir}"), &[part(0..3), part(3..5)].concat()).success();
-    assert_eq!(log_ids(&dir), numbered_ids(0..5));
 }
 
 #[test]

@@ -26,6 +26,7 @@ mod remote;
 mod snapshot;
 mod subscribe;
 mod support;
+mod tables;
 mod terminal;
 mod time;
 mod unprivileged;

@@ -404,6 +404,19 @@ fn token_and_certificates_are_sent() {
 }
 
 #[test]
+fn token_files_may_have_byte_order_marks() {
+    let tmp = TestDir::new();
+    let tokens = tmp.file("tokens", include_bytes!("../../../../tests/data/inputs/tokens_with_bom.txt"));
+    let config = tmp.file("config.toml", format!("token_file = '{tokens}'").as_bytes());
+    let service = Service::with(Ingest::ephemeral().unwrap(), Config::load(Some(config.as_ref())).unwrap());
+    let utf16: Vec<_> = "\u{feff}FIRST-TOKEN\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for token in [&utf16, "\u{feff}write SECOND-TOKEN".as_bytes(), b"THIRD-TOKEN"] {
+        run(&format!("stat {} --token-file {}", service.url, tmp.file("token", token))).success();
+    }
+    run(&format!("stat {}", service.url)).failure(1);
+}
+
+#[test]
 fn inapplicable_options_are_rejected() {
     for command in [
         "stat log --token-file token",

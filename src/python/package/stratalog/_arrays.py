@@ -5,6 +5,7 @@ Only NumPy is a dependency. The other libraries are recognized without importing
 
 from __future__ import annotations
 
+import datetime
 import json
 import math
 import sys
@@ -12,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict
 from importlib import import_module
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 import numpy.typing as npt
@@ -19,19 +21,88 @@ import numpy.typing as npt
 from ._native import Records
 from .errors import InvalidArgumentError
 
+_EPOCH = datetime.date(1970, 1, 1).toordinal()
+_NANOSECONDS = {
+    "D": 86_400 * 10**9,
+    "h": 3600 * 10**9,
+    "m": 60 * 10**9,
+    "s": 10**9,
+    "ms": 10**6,
+    "us": 10**3,
+    "ns": 1,
+}
 _PART_ROWS = 64
 _CHUNK_ROWS = 16_384
 """A chunk of an Arrow column of lists has fewer than 2**31 numbers."""
 
 
-def scalar(value: Any) -> bool | int | float | str | None:
-    """Return the built-in equivalent of an array scalar, or ``None`` if there is none."""
-    if getattr(value, "ndim", None) != 0 or not hasattr(value, "item") or _has_nulls(value):
-        return None
-    if isinstance(value, (np.generic, np.ndarray)) and value.dtype.kind in "mM":
-        return None  # A time would become an integer without its unit.
-    item = value.item()
-    return item if isinstance(item, (int, float, str)) else None
+def is_missing(value: Any) -> bool:
+    """Return whether a cell is one of the many things that stand for a missing value."""
+    if isinstance(value, (np.datetime64, np.timedelta64)):
+        return bool(np.isnat(value))
+    if isinstance(value, (float, np.floating)):
+        return math.isnan(value)
+    if _is(value, "pyarrow", "Scalar"):
+        return not value.is_valid
+    pandas = sys.modules.get("pandas")
+    return value is None or any(value is getattr(pandas, name, None) for name in ("NA", "NaT"))
+
+
+def interpret(value: Any) -> tuple[str, Any]:
+    """Say what a cell is whose type is not a built-in one.
+
+    The result is ``"value"`` and a built-in equivalent, ``"items"`` and those of an array, a kind of time and its nanoseconds, or
+    an empty text if a record cannot hold the cell.
+    """
+    if _is(value, "pyarrow", "Scalar"):
+        return "value", value.as_py()
+    if isinstance(value, np.ndarray) and value.ndim == 0:
+        return "value", None if _has_nulls(value) else value[()]
+    if isinstance(value, np.floating):
+        return ("value", float(value)) if float(value) == value or math.isnan(value) else ("", None)
+    if is_missing(value):
+        return "value", None
+    if isinstance(value, (np.datetime64, datetime.date, datetime.time)):
+        return _interpret_time(value)
+    if isinstance(value, UUID):
+        return "value", str(value)
+    if isinstance(value, Mapping):
+        return "value", dict(value)
+    is_array = _is(value, "pyarrow", "Array", "ChunkedArray") or _is(value, "polars", "Series")
+    if is_array or getattr(value, "ndim", None) == 1:
+        return "items", value if hasattr(value, "isna") else column("", value, "")
+    # A duration would become an integer without its unit.
+    if getattr(value, "ndim", None) == 0 and not isinstance(value, np.timedelta64):
+        item = value.item() if hasattr(value, "item") else None
+        if isinstance(item, (int, float, str)):
+            return "value", item
+    return "", None
+
+
+def _interpret_time(value: Any) -> tuple[str, int | None]:
+    if isinstance(value, np.datetime64):
+        unit, step = np.datetime_data(value.dtype)
+        if unit not in _NANOSECONDS:  # A year, a month or a week is not its first day.
+            return "", None
+        return "date" if unit == "D" else "local", int(value.astype(np.int64)) * step * _NANOSECONDS[unit]
+    days = value.toordinal() - _EPOCH if isinstance(value, datetime.date) else 0
+    if not isinstance(value, (datetime.datetime, datetime.time)):
+        return "date", days * _NANOSECONDS["D"]
+    parts = {"D": days, "h": value.hour, "m": value.minute, "s": value.second, "us": value.microsecond}
+    nanos = sum(count * _NANOSECONDS[unit] for unit, count in parts.items()) + getattr(value, "nanosecond", 0)
+    if isinstance(value, datetime.time):
+        return ("time of day", nanos) if value.tzinfo is None else ("", None)
+    if (offset := value.utcoffset()) is None:
+        return "local", nanos
+    return "utc", nanos - offset // datetime.timedelta(microseconds=1) * _NANOSECONDS["us"]
+
+
+def is_table(value: object) -> bool:
+    return (
+        _is(value, "pandas", "DataFrame")
+        or _is(value, "polars", "DataFrame", "LazyFrame")
+        or _is(value, "pyarrow", "Table", "RecordBatch")
+    )
 
 
 def vector(value: Any, encoding: str | None) -> npt.NDArray[Any]:
@@ -56,7 +127,7 @@ def count_numbers(value: Any) -> int:
         return math.prod(value.shape)
     if not isinstance(value, Collection) or getattr(value, "ndim", None) == 0:
         return 0
-    first = next((item for item in value if item is not None), None)
+    first = next((item for item in value if not is_missing(item)), 0)
     return len(value) if isinstance(first, (int, float, np.number)) else sum(map(count_numbers, value))
 
 
@@ -67,8 +138,8 @@ def matrix(value: Any) -> tuple[npt.NDArray[np.float32], list[int]]:
     missing = []
     if isinstance(value, (list, tuple)):
         value = [row.as_py() if hasattr(row, "as_py") else row for row in value]
-        missing = [index for index, row in enumerate(value) if row is None]
-        value = [row for row in value if row is not None]
+        missing = [index for index, row in enumerate(value) if is_missing(row)]
+        value = [row for row in value if not is_missing(row)] if missing else value
     elif _is(value, "pyarrow", "Array", "ChunkedArray") or _is(value, "polars", "Series"):
         missing = np.flatnonzero(np.asarray(value.is_null())).tolist()
         value = value.drop_nulls() if _is(value, "polars", "Series") else value.drop_null()
@@ -82,12 +153,12 @@ def column(name: str, value: Any, item: str) -> Iterable[Any]:
     """Return a column's items in row order, with ``None`` for nulls. It converts only a few at a time, as they are needed."""
     if hasattr(value, "to_pylist"):
         return (entry for part in _parts(value) for entry in part.to_pylist())
-    is_table = _is(value, "pandas", "DataFrame") or _is(value, "polars", "DataFrame")
-    if is_table or isinstance(value, (str, bytes, Mapping, set, frozenset)) or not np.iterable(value):
+    if is_table(value) or isinstance(value, (str, bytes, Mapping, set, frozenset)) or not np.iterable(value):
         raise _unexpected(name, f"a sequence of {item}", type(value))
     if hasattr(value, "isna"):
         return (None if is_null else entry for entry, is_null in zip(value, value.isna()))
-    if isinstance(value, np.ndarray):
+    # As a built-in value, a time with nanoseconds would be an integer.
+    if isinstance(value, np.ndarray) and value.dtype.kind not in "mM":
         return (entry for part in _parts(value) for entry in part.tolist())
     items: Iterable[Any] = value
     return items
@@ -103,7 +174,9 @@ def to_arrow(records: Records) -> Any:
         pa = import_module("pyarrow")
     except ImportError as error:
         raise ImportError("Records.to_arrow requires pyarrow; run pip install pyarrow") from error
-    encode = json.JSONEncoder(default=asdict, check_circular=False).encode
+    encode = json.JSONEncoder(
+        default=lambda vector: {"#type": "sparse_vector"} | asdict(vector), check_circular=False
+    ).encode
     metadatas = [None if entry is None else encode(entry) for entry in records.metadatas]
     columns = {
         "seq_id": pa.array(records.seq_ids),

@@ -34,7 +34,7 @@ Vector = npt.NDArray[np.float32] | npt.NDArray[np.float64] | npt.NDArray[np.int3
 class OperationRecord(TypedDict, total=False):
     """An operation on one record. Only ``id`` is required, and ``operation`` defaults to ``"upsert"``."""
 
-    id: str
+    id: str | int
     operation: Operation
     embedding: Vector | None
     encoding: Literal["float32", "int32"] | None

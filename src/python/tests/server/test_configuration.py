@@ -1,6 +1,9 @@
 """Each setting of Chroma's that the server overrides is either honored or refused."""
 
 import json
+import os
+import subprocess
+import sys
 
 import pytest
 from stratalog.chroma.server.config import ChromaConfig
@@ -26,6 +29,16 @@ def test_max_payload_size_bytes(serve, config, data):
         body = json.dumps({"ids": ["a"]} | fields)
         assert front.http.post(f"{path}/{route}", content=body.ljust(limit)).status_code == status
         assert front.http.post(f"{path}/{route}", content=body.ljust(limit + 1)).status_code == 413
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_file_is_read_in_any_locale(tmp_path, encoding):
+    (path := tmp_path / "config.yaml").write_text("# café\nmax_payload_size_bytes: 5\n", encoding)
+    script = f"import pathlib, {ChromaConfig.__module__} as c; print(c.ChromaConfig(pathlib.Path({str(path)!r}))._file)"
+    ascii_locale = os.environ | {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
+    assert b"'max_payload_size_bytes': 5" in subprocess.check_output(
+        [sys.executable, "-c", script], env=ascii_locale
+    )
 
 
 def test_sources_of_the_limit(config, monkeypatch):

@@ -1,16 +1,18 @@
 //! Encodes input lines as record batches.
 
+use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use stratalog::ingest::parse_line;
+use stratalog::ingest::JsonError;
+use stratalog::internal::table::{RowReader, Survey, parse_row};
 use stratalog::{Batch, StreamId, StreamName};
 
 use super::chunks::Chunk;
 use super::input::Location;
+use super::layout::Layout;
 use super::position::RecordsChecksum;
 use super::rows;
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 use crate::{collection, parse};
 
 /// The largest record that `ingest` appends.
@@ -33,20 +35,41 @@ pub(super) struct Encoder {
     fixed_collection: bool,
     /// The most recent collection, as spelled and as parsed.
     last: (String, StreamName),
-    /// Whether any line had a field that the log assigns. Shared by all clones.
-    saw_assigned_fields: Arc<AtomicBool>,
+    layout: Arc<Layout>,
+    reader: RowReader,
 }
 
 impl Encoder {
-    pub(super) fn new(collection: Option<&StreamName>) -> Self {
+    pub(super) fn new(collection: Option<&StreamName>, layout: Arc<Layout>) -> Self {
         let first = collection.cloned().unwrap_or_else(|| collection::DEFAULT.into());
         let last = (collection::spell(&first), first);
-        Encoder { fixed_collection: collection.is_some(), last, saw_assigned_fields: Arc::default() }
+        let reader = RowReader::new(Arc::clone(&layout.columns));
+        Encoder { fixed_collection: collection.is_some(), last, layout, reader }
     }
 
-    /// Returns whether any line had a SeqId, log offset or timestamp. The log assigns new ones.
-    pub(super) fn saw_assigned_fields(&self) -> bool {
-        self.saw_assigned_fields.load(Ordering::Relaxed)
+    /// Returns what the lines of JSON have shown since the last call.
+    pub(super) fn take_survey(&mut self) -> Survey {
+        std::mem::take(&mut self.reader.survey)
+    }
+
+    /// Appends the encoded record to `payload`, and returns the collection that the line names.
+    pub(super) fn encode_record<'a>(
+        &mut self,
+        line: &'a [u8],
+        location: &Location,
+        payload: &mut Vec<u8>,
+    ) -> Result<Cow<'a, str>, CliError> {
+        if location.is_row {
+            let (collection, record) = rows::split_line(line);
+            payload.extend_from_slice(record);
+            return Ok(collection.into());
+        }
+        let row =
+            parse_row(line, &mut self.reader, self.layout.partition(&location.file)).map_err(|error| {
+                other_format(line, location).unwrap_or_else(|| invalid_line(location, &error))
+            })?;
+        row.record.encode_into(payload).map_err(|error| location.invalid(error))?;
+        Ok(row.collection.map_or(collection::DEFAULT.into(), Cow::Owned))
     }
 
     /// Appends the encoded record to `payload` and returns its stream. Fails if the line is invalid.
@@ -58,19 +81,7 @@ impl Encoder {
     ) -> Result<StreamId, CliError> {
         let invalid = |reason: String| location.invalid(reason);
         let start = payload.len();
-        let parsed;
-        let collection = if location.is_row {
-            let (collection, record) = rows::split_line(line);
-            payload.extend_from_slice(record);
-            collection
-        } else {
-            parsed = parse_line(line).map_err(|error| invalid(error.to_string()))?;
-            if parsed.seq_id.is_some() || parsed.log_offset.is_some() || parsed.unix_micros.is_some() {
-                self.saw_assigned_fields.store(true, Ordering::Relaxed);
-            }
-            parsed.record.encode_into(payload).map_err(|error| invalid(error.to_string()))?;
-            parsed.collection.as_deref().unwrap_or(collection::DEFAULT)
-        };
+        let collection = self.encode_record(line, location, payload)?;
         let size = payload.len() - start;
         if size > MAX_RECORD_BYTES {
             return Err(invalid(format!(
@@ -79,8 +90,8 @@ impl Encoder {
         }
         if !self.fixed_collection && self.last.0 != collection {
             let validated =
-                parse::collection(collection).map_err(|reason| invalid(format!("collection: {reason}")))?;
-            self.last = (collection.to_owned(), validated);
+                parse::collection(&collection).map_err(|reason| invalid(format!("collection: {reason}")))?;
+            self.last = (collection.into_owned(), validated);
         }
         Ok(self.last.1.id())
     }
@@ -119,4 +130,36 @@ impl Encoder {
         }
         Ok(batches)
     }
+}
+
+fn invalid_line(location: &Location, error: &JsonError) -> CliError {
+    let invalid = location.invalid(error);
+    if error.is_in_cell() {
+        invalid.help("the column options of `stratalog ingest --help` can choose, keep or leave out a column")
+    } else {
+        invalid
+    }
+}
+
+/// Returns the error for an invalid line if that shows its input not to be JSON Lines.
+fn other_format(line: &[u8], location: &Location) -> Option<CliError> {
+    const CONVERT_JSON: &str = "convert it with `jq -c FILTER FILE | stratalog ingest -`, where FILTER is '.[]' for an array, and otherwise '.'";
+    let (format, help) = match line.trim_ascii() {
+        [0xef, 0xbb, 0xbf, ..] => {
+            ("files with byte order marks that were joined", "pass each file as an argument")
+        }
+        _ if location.line > 1 => return None,
+        [b'[', ..] => ("a JSON array", CONVERT_JSON),
+        [b'{'] => ("JSON with several lines for each object", CONVERT_JSON),
+        [b'{', ..] => return None,
+        header if header.iter().any(|byte| b",;\t".contains(byte)) && !header.contains(&0) => (
+            "CSV",
+            "convert it to JSON Lines or Parquet, as with pandas' `read_csv(FILE).to_json(OUT, orient=\"records\", lines=True)`",
+        ),
+        _ => return None,
+    };
+    let message = format!(
+        "{location}: expected JSON Lines, with one object on each line, but this looks like {format}"
+    );
+    Some(CliError::new(Exit::BadInput, message).help(help))
 }

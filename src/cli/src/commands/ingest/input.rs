@@ -10,11 +10,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::bufread::GzDecoder;
+use stratalog::internal::table::Survey;
 
+use super::layout::Layout;
 use super::rows::Rows;
 use crate::error::{CliError, Exit};
-use crate::parquet::{self, ColumnArgs};
+use crate::parquet;
 use crate::stop_signal::StopSignal;
 
 /// The name of standard input.
@@ -29,8 +32,6 @@ const ZSTD_SKIPPABLE: [u8; 3] = [0x2a, 0x4d, 0x18];
 const MAX_ZSTD_WINDOW_LOG: u32 = 27;
 /// The maximum length of a line after decompression.
 const MAX_LINE_BYTES: u64 = 64 << 20;
-/// Allowed at the start of any line, because concatenated files may each have one.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The magic number, name and decompression command of each recognized but unsupported format.
 const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 5] = [
     (b"\xfd7zX", "xz", "xz -dc"),
@@ -113,7 +114,7 @@ pub(super) fn check(name: &OsStr) -> Result<Option<u64>, CliError> {
     Ok(Some(metadata.len()))
 }
 
-/// An open input that yields decompressed bytes.
+/// An open input that yields decompressed UTF-8.
 struct Input {
     name: Arc<str>,
     /// `plain`, `gzip` or `zstd`.
@@ -135,6 +136,9 @@ impl Input {
         let name = if is_stdin { "standard input".to_owned() } else { display_name(name) };
         let (format, reader) = decompress(InterruptibleReader { raw, control })
             .map_err(|error| read_error(&error, format!("failed to read {name}")))?;
+        // Bytes that are not UTF-8 must reach the parser, which reports them.
+        let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(reader);
+        let reader = Box::new(BufReader::with_capacity(BUFFER_BYTES, text));
         Ok(Input { name: name.into(), format, reader, lines_read: 0, is_file })
     }
 
@@ -160,7 +164,7 @@ fn read_error(error: &io::Error, context: String) -> CliError {
 }
 
 /// Detects the format of `raw`. Returns the format's name and a decompressing reader.
-fn decompress(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, Box<dyn BufRead + Send>)> {
+fn decompress(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, Box<dyn Read + Send>)> {
     let mut magic = Vec::with_capacity(4);
     raw.by_ref().take(4).read_to_end(&mut magic)?;
     if magic == parquet::MAGIC {
@@ -179,12 +183,11 @@ fn decompress(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, 
     let is_zstd = magic.starts_with(&ZSTD_MAGIC) || skippable;
     let source = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(magic).chain(raw));
     if is_gzip {
-        let decoder = Gzip { member: Some(GzDecoder::new(source)) };
-        Ok(("gzip", Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder))))
+        Ok(("gzip", Box::new(Gzip { member: Some(GzDecoder::new(source)) })))
     } else if is_zstd {
         let mut decoder = zstd::Decoder::with_buffer(source)?;
         decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
-        Ok(("zstd", Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder))))
+        Ok(("zstd", Box::new(decoder)))
     } else {
         Ok(("plain", Box::new(source)))
     }
@@ -219,9 +222,11 @@ impl<R: Read> Read for InterruptibleReader<R> {
 pub(super) struct Lines {
     names: VecDeque<OsString>,
     control: Arc<ReadControl>,
-    /// The options for Parquet files, whose lines are binary and only an `Encoder` can interpret.
-    columns: ColumnArgs,
+    /// The columns of Parquet files, whose lines are binary and only an `Encoder` can interpret.
+    layout: Arc<Layout>,
     current: Option<Source>,
+    /// What the rows of the last Parquet file that has ended have shown.
+    survey: Survey,
 }
 
 enum Source {
@@ -255,17 +260,42 @@ impl std::fmt::Display for Location {
 }
 
 impl Lines {
-    pub(super) fn new(names: &[OsString], columns: ColumnArgs, stop: StopSignal) -> Self {
+    pub(super) fn new(names: &[OsString], layout: Arc<Layout>, stop: StopSignal) -> Self {
         let control = Arc::new(ReadControl::new(stop));
-        Lines { names: names.iter().cloned().collect(), control, columns, current: None }
+        Lines {
+            names: names.iter().cloned().collect(),
+            control,
+            layout,
+            current: None,
+            survey: Survey::default(),
+        }
     }
 
     pub(super) fn control(&self) -> Arc<ReadControl> {
         Arc::clone(&self.control)
     }
 
+    /// Opens the first input if it is a Parquet file, and thus checks its columns.
+    pub(super) fn open_parquet(&mut self) -> Result<(), CliError> {
+        if let Some(name) = self.names.front()
+            && let Some(rows) = Rows::open(name, &self.layout)?
+        {
+            self.names.pop_front();
+            self.current = Some(Source::Parquet(Box::new(rows)));
+        }
+        Ok(())
+    }
+
+    /// Returns what the rows of the current or the last Parquet file have shown since the last call.
+    pub(super) fn take_survey(&mut self) -> Survey {
+        match &mut self.current {
+            Some(Source::Parquet(rows)) => rows.take_survey(),
+            _ => std::mem::take(&mut self.survey),
+        }
+    }
+
     fn open(&self, name: &OsStr) -> Result<Source, CliError> {
-        if let Some(rows) = Rows::open(name, &self.columns)? {
+        if let Some(rows) = Rows::open(name, &self.layout)? {
             return Ok(Source::Parquet(Box::new(rows)));
         }
         Input::open(name, Arc::clone(&self.control)).map(Source::Text)
@@ -291,6 +321,7 @@ impl Lines {
                     if location.is_some() {
                         return Ok(location);
                     }
+                    self.survey = rows.take_survey();
                     self.current = None;
                     continue;
                 }
@@ -318,9 +349,6 @@ impl Lines {
                 let message = format!("{location}: line exceeds the limit of {mib} MiB");
                 return Err(CliError::new(Exit::BadInput, message)
                     .help("the input must be JSON Lines, with one record per line"));
-            }
-            if line.starts_with(BYTE_ORDER_MARK) {
-                text.drain(start..start + BYTE_ORDER_MARK.len());
             }
             if text.get(start..).is_some_and(|line| !line.trim_ascii().is_empty()) {
                 return Ok(Some(location));

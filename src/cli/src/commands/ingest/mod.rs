@@ -6,16 +6,18 @@
 mod chunks;
 mod encoder;
 mod input;
+mod layout;
 mod load;
 mod pipeline;
 mod position;
+mod review;
 mod rows;
 mod summary;
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Ingest, IngestOptions};
@@ -27,17 +29,17 @@ use crate::error::{CliError, Exit};
 use crate::formatting::quantity;
 use crate::log_directory::{self, DiskLimit};
 use crate::output::{self, Output};
-use crate::parquet::ColumnArgs;
 use crate::stop_signal::StopSignal;
 use crate::target::LogFlag;
 use crate::{parse, progress};
 use chunks::Chunks;
 use encoder::Encoder;
 use input::{Lines, STDIN};
+use layout::{ColumnArgs, Layout};
 use load::Load;
 pub(super) use load::is_load;
 use pipeline::Pipeline;
-use rows::Rows;
+use review::Review;
 use summary::Summary;
 
 /// The default linger time when reading from a pipe.
@@ -45,13 +47,17 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 
 /// Append records from JSON Lines or Parquet, creating the log if necessary.
 ///
-/// Each non-blank line is one record. gzip and zstd compression are detected automatically.
+/// Each non-blank line is one record. gzip and zstd compression are detected automatically, and so is UTF-16 with a
+/// byte order mark. With the `parquet` feature, each row of a Parquet file is one record.
 ///
-/// With the `parquet` feature, each row of a Parquet file is one record. A column with the name of a JSON
-/// field supplies that field, and other columns become metadata. The default operation is ADD.
-/// Metadata can be strings, numbers, booleans and lists of these. Dates, timestamps and UUIDs become strings,
-/// and a struct becomes keys such as author.name. A file with any other type is rejected, unless
-/// --exclude-columns leaves that column out. Embeddings of 64-bit floats are rounded to 32 bits.
+/// The columns id, operation, embedding, encoding, document, uri, metadata and collection supply those fields. Only id
+/// is required, and the default operation is UPSERT. Other columns become metadata, and so do directories such as
+/// year=2024 in a file's path. Metadata can be strings, numbers, booleans and lists of these. Dates, times and UUIDs
+/// become strings, and an object, a struct or a map becomes keys such as author.name. Any other type is rejected, unless
+/// --exclude-columns leaves that column out. Embeddings are rounded to 32-bit floats, unless their type or encoding is INT32.
+///
+/// The command says which column supplies each field. It refuses a column whose name looks like a misspelled field, and
+/// an input whose adds and upserts have other columns, but neither an embedding nor a document.
 ///
 /// A collection is a name or a hyphenated UUID. Put id: before a UUID without hyphens.
 /// Put name: before a name that itself starts with id: or name:id:.
@@ -113,8 +119,9 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let directory = args.log.target().directory()?;
     let names = args.names()?;
-    let encoder = Encoder::new(args.collection.as_ref());
-    let total_bytes = check_inputs(args, &names)?;
+    let layout = Layout::new(&args.columns, &names)?;
+    let encoder = Encoder::new(args.collection.as_ref(), Arc::clone(&layout));
+    let (total_bytes, mut review) = check_inputs(args, &names, &layout)?;
     let open_acks = |path: &PathBuf| {
         File::options().create(true).append(true).open(path).map_err(CliError::io("open", path))
     };
@@ -130,15 +137,18 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     }
     let load = Load::find(args, &log)?;
     output::note(format_args!("load ID {}", load.id));
+    review::print(&review.news());
     let template = match total_bytes {
         Some(_) => "{bar:10} {bytes}/{total_bytes}, {eta} left, {wide_msg}",
         None => "{spinner} {bytes}, {elapsed}, {wide_msg}",
     };
     let progress = progress::start(template, total_bytes);
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
-    let lines = Lines::new(&names, args.columns.clone(), stop);
+    let lines = Lines::new(&names, layout, stop);
     let mut chunks = Chunks::start(lines, args.batch as usize, linger)?;
-    let start = load.skip(&mut chunks, encoder.clone(), &progress)?;
+    let mut skipping = encoder.clone();
+    let start = load.skip(&mut chunks, &mut skipping, &progress)?;
+    review.admit(&skipping.take_survey())?;
     let skipped = start.records();
     if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, skipped) {
         log.collection(name).continue_at(LogOffset(first))?;
@@ -146,7 +156,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 
     let baseline = log.log().map(|local| local.stats().commits);
     let started = Instant::now();
-    let pipeline = Pipeline::new(&log, &load, start, &progress, acks);
+    let pipeline = Pipeline::new(&log, &load, start, review, &progress, acks);
     let (acked, result) = pipeline.run(&mut chunks, &encoder, args.producers as usize);
     // A server applies its own durability setting.
     let result = result.and_then(|()| Ok(log.log().map_or(Ok(()), Log::sync)?));
@@ -165,11 +175,6 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let summary =
         Summary::new(args.log.target().describe(&log), load.id, &log, baseline, &acked, skipped, elapsed)?;
     log.close()?;
-    if encoder.saw_assigned_fields() {
-        output::note(
-            "seq_id, log_offset and unix_micros in the input were ignored; the log assigned new values",
-        );
-    }
     out.result(args.json, &summary)?;
     if !is_interrupted {
         return Ok(Exit::Success);
@@ -191,31 +196,17 @@ impl Args {
     }
 }
 
-/// Checks that every input can be opened, before the log is created or modified. Returns their total size, if
+/// Checks that every input can be opened and understood, before the log is created or modified. Also returns their total size, if
 /// all of them are regular files.
-fn check_inputs(args: &Args, names: &[OsString]) -> Result<Option<u64>, CliError> {
-    let mut has_parquet = false;
-    let mut replaced = BTreeSet::new();
-    let check = |name: &OsString| {
-        let bytes = input::check(name)?;
-        if let Some(rows) = Rows::open(name, &args.columns)? {
-            has_parquet = true;
-            replaced.extend(rows.replaced_columns(args.collection.is_some()));
-        }
-        Ok(bytes)
-    };
-    let sizes: Vec<_> = names.iter().map(check).collect::<Result<_, CliError>>()?;
-    if !has_parquet && args.columns != ColumnArgs::default() {
-        return Err(CliError::new(Exit::Usage, "the column options apply only to Parquet files")
-            .help("omit them; Parquet cannot be read from a pipe"));
-    }
-    if !replaced.is_empty() {
-        output::note(format_args!(
-            "the records get new values for {}; --metadata-columns keeps the old ones",
-            Vec::from_iter(replaced).join(", ")
-        ));
-    }
-    Ok(sizes.into_iter().sum())
+fn check_inputs(
+    args: &Args,
+    names: &[OsString],
+    layout: &Arc<Layout>,
+) -> Result<(Option<u64>, Review), CliError> {
+    let sizes: Vec<_> = names.iter().map(|name| input::check(name)).collect::<Result<_, _>>()?;
+    let files: Vec<_> = names.iter().zip(&sizes).filter_map(|(name, size)| size.map(|_| name)).collect();
+    let review = Review::preview(&files, files.len() < names.len(), layout, args.collection.is_some())?;
+    Ok((sizes.into_iter().sum(), review))
 }
 
 fn connect(args: &Args) -> Result<Ingest, CliError> {

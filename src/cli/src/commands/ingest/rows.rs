@@ -7,9 +7,12 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
+use stratalog::internal::table::Survey;
+
 use super::input::{Location, STDIN, display_name};
+use super::layout::Layout;
 use crate::error::CliError;
-use crate::parquet::{self, ColumnArgs};
+use crate::parquet;
 
 /// Returns the collection and the encoded record of a line from [`Rows::next_line`].
 pub(super) fn split_line(line: &[u8]) -> (&str, &[u8]) {
@@ -34,7 +37,7 @@ fn open_parquet(name: &OsStr) -> Result<Option<File>, CliError> {
 /// An open Parquet file.
 #[cfg(feature = "parquet")]
 pub(super) struct Rows {
-    reader: parquet::read::RowReader,
+    reader: parquet::read::TableReader,
     name: std::sync::Arc<str>,
     file_bytes: u64,
     /// The share of `file_bytes` that has been reported as read.
@@ -44,17 +47,18 @@ pub(super) struct Rows {
 #[cfg(feature = "parquet")]
 impl Rows {
     /// Opens an input and checks its columns. Returns `None` if it is not a Parquet file.
-    pub(super) fn open(name: &OsStr, columns: &ColumnArgs) -> Result<Option<Rows>, CliError> {
+    pub(super) fn open(name: &OsStr, layout: &Layout) -> Result<Option<Rows>, CliError> {
         let Some(file) = open_parquet(name)? else { return Ok(None) };
         let file_bytes = file.metadata().map_err(CliError::io("read", Path::new(name)))?.len();
         let name: std::sync::Arc<str> = display_name(name).into();
-        let reader = parquet::read::RowReader::open(file, name.clone(), columns)?;
+        let reader =
+            parquet::read::TableReader::open(file, name.clone(), &layout.columns, layout.partition(&name))?;
         Ok(Some(Rows { reader, name, file_bytes, reported_bytes: 0 }))
     }
 
-    /// Returns the names of the columns whose values are not stored.
-    pub(super) fn replaced_columns(&self, has_collection: bool) -> Vec<String> {
-        self.reader.replaced_columns(has_collection)
+    /// Returns what the schema and the rows have shown since the last call.
+    pub(super) fn take_survey(&mut self) -> Survey {
+        self.reader.take_survey()
     }
 
     /// Appends the next row to `line`, and adds its share of the file's size to `read_bytes`.
@@ -86,13 +90,13 @@ pub(super) enum Rows {}
 
 #[cfg(not(feature = "parquet"))]
 impl Rows {
-    pub(super) fn open(name: &OsStr, _: &ColumnArgs) -> Result<Option<Rows>, CliError> {
+    pub(super) fn open(name: &OsStr, _: &Layout) -> Result<Option<Rows>, CliError> {
         let error =
             || CliError::missing_feature("parquet").context(format!("cannot read {}", display_name(name)));
         open_parquet(name)?.map_or(Ok(None), |_| Err(error()))
     }
 
-    pub(super) fn replaced_columns(&self, _: bool) -> Vec<String> {
+    pub(super) fn take_survey(&mut self) -> Survey {
         match *self {}
     }
 

@@ -5,12 +5,12 @@
 //!  "id":"a","operation":"ADD","embedding":[0.5,-0.25],"document":"..","uri":"..","metadata":{"page":3}}
 //! ```
 //!
-//! `id` and `operation` (`ADD`, `UPDATE`, `UPSERT`, `DELETE` or `BACKFILL_FN`) are required. Other fields are
-//! optional, and `null` is equivalent to omitting them. Fields are accepted in any order and written in the
+//! Only `id` is required, and `null` is equivalent to omitting a field. A line is read by the
+//! [rule for a table's rows](super::table). Fields are accepted in any order and written in the
 //! order above, with `encoding` following `operation`.
 //!
 //! Values that JSON cannot represent are written as objects with a `#type` tag. This is unambiguous because
-//! metadata values and list elements cannot otherwise be objects.
+//! a record's metadata values and list elements are never objects.
 //!
 //! | value | JSON |
 //! |---|---|
@@ -30,9 +30,11 @@
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod parse;
+mod span;
+pub(super) mod value;
 mod write;
 
-pub use parse::{parse_line, parse_metadata};
+pub use parse::{parse_line, parse_metadata, parse_row};
 pub use write::{write_line, write_metadata};
 
 use crate::ids::{LogOffset, SeqId};
@@ -123,11 +125,19 @@ impl<'a> Envelope<'a> {
 pub struct JsonError {
     column: Option<usize>,
     message: String,
+    is_in_cell: bool,
 }
 
 impl JsonError {
     fn new(column: Option<usize>, message: String) -> Self {
-        JsonError { column, message }
+        JsonError { column, message, is_in_cell: false }
+    }
+
+    /// Returns whether the line is a valid JSON object, so that the error is about its keys or values.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_in_cell(&self) -> bool {
+        self.is_in_cell
     }
 
     /// Returns the 1-based byte position of the error within the line, if known.

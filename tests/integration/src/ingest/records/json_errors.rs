@@ -41,19 +41,24 @@ fn invalid_utf8_reports_column() {
 }
 
 #[test]
-fn missing_unknown_and_duplicate_fields_are_rejected() {
-    let missing = parse_error(br#"{"id":"a"}"#);
-    assert_eq!(missing, (None, "missing field `operation`".into()));
-    assert_eq!(parse_error(br#"{"operation":"ADD"}"#).1, "missing field `id`");
-    assert!(parse_error(line_with(r#""colour":1"#).as_bytes()).1.contains("unknown field `colour`"));
-    assert!(parse_error(line_with(r#""id":"b""#).as_bytes()).1.contains("duplicate field `id`"));
+fn missing_misspelled_and_duplicate_fields_are_rejected() {
+    assert_eq!(parse_error(br#"{"operation":"ADD"}"#), (None, "missing field `id`".into()));
+    assert!(parse_error(line_with(r#""documnet":"x""#).as_bytes()).1.contains(r#"did you mean "document"?"#));
+    assert!(parse_error(line_with(r#""id":"b""#).as_bytes()).1.contains("id: duplicate field"));
+}
+
+#[test]
+fn long_name_cannot_be_repeated_without_a_bound() {
+    let members: Vec<_> = (0..2000).map(|index| format!(r#""{index}":0"#)).collect();
+    let line = line_with(&format!(r#""{}":{{{}}}"#, "k".repeat(60_000), members.join(",")));
+    assert!(parse_error(line.as_bytes()).1.ends_with("the keys of its members take more than 64 MiB"));
 }
 
 #[test]
 fn wrong_field_type_is_rejected() {
     let cases = [
         (r#""document":3"#, 11, "document: expected a string, found 3"),
-        (r#""uri":["x"]"#, 6, r#"uri: expected a string, found ["x"]"#),
+        (r#""uri":["x"]"#, 6, "uri: expected a string, found a list"),
         (r#""seq_id":-1"#, 9, "seq_id: expected an integer from 0 to 18446744073709551615, found -1"),
         (r#""seq_id":"1""#, 9, r#"seq_id: expected an integer from 0 to 18446744073709551615, found "1""#),
         (
@@ -68,7 +73,7 @@ fn wrong_field_type_is_rejected() {
         (r#""embedding":[1, [2]]"#, 16, "embedding: expected a finite f32, found [2]"),
         (r#""embedding":[1,{"a":2}]"#, 15, r#"embedding: expected a finite f32, found {"a":2}"#),
         (r#""embedding":[1,null]"#, 15, "embedding: expected a finite f32, found null"),
-        (r#""metadata":[]"#, 11, "metadata: expected an object, found []"),
+        (r#""metadata":[]"#, 11, "metadata: expected an object, found a list"),
         (
             r#""document":"\ud800""#,
             11,
@@ -101,8 +106,8 @@ fn out_of_range_numbers_are_rejected() {
         ),
         (
             r#""metadata":{"k":9223372036854775808}"#,
-            16,
-            "metadata \"k\": expected an integer from -9223372036854775808 to 9223372036854775807, found 9223372036854775808",
+            11,
+            "metadata \"k\": expected an integer of 64 bits with its sign, found 9223372036854775808",
         ),
         (r#""metadata":{"k":-1e309}"#, 16, "metadata \"k\": expected a finite f64, found -1e309"),
     ];
@@ -132,12 +137,11 @@ fn invalid_number_syntax_is_rejected() {
 #[test]
 fn invalid_metadata_is_rejected() {
     let cases = [
-        (r#"{"a":1}"#, "nested objects are not supported"),
-        (r#"[{"a":{"b":1}}]"#, "nested objects are not supported"),
+        (r#"[{"a":{"b":1}}]"#, "found a list that contains an object"),
         (r##"{"a":1,"#type":"int_list"}"##, "unknown field `a`"),
         (
-            "{}",
-            r##"expected an object whose "#type" is f64_bits or sparse_vector or string_list or int_list or float_list or bool_list, found {}"##,
+            r##"{"#type":null}"##,
+            r##"expected an object whose "#type" is f64_bits or sparse_vector or string_list or int_list or float_list or bool_list, found {"##,
         ),
         (r##"{"#type":"date"}"##, r#"found "date""#),
         (r##"{"#type":1}"##, "expected a string, found 1"),
@@ -166,19 +170,18 @@ fn invalid_metadata_is_rejected() {
             "expected an integer from 0 to 4294967295, found -1",
         ),
         (r##"{"#type":"sparse_vector","indices":[1],"values":[1e39]}"##, "expected a finite f32, found 1e39"),
-        ("[]", r##"expected a typed list, as in {"#type":"int_list","values":[]}, found []"##),
-        ("[1,2.0]", "expected a list of one type, found [1,2.0]"),
-        ("[true,1]", "expected a list of one type"),
-        ("[1,null]", "expected a list of one type"),
-        ("[null]", "expected a list of strings, ints, floats or bools, found [null]"),
-        ("[[1]]", "expected a string, a number, a bool or null, found [1]"),
+        ("[9007199254740993,2.0]", "an integer that no float equals"),
+        ("[true,1]", "found a list that contains values of several types"),
+        ("[1,null]", "found a list that contains null"),
+        ("[null]", "found a list that contains null"),
+        ("[[1]]", "found a list that contains a list"),
         (r##"[{"#type":"int_list","values":[]}]"##, r##"expected an object whose "#type" is f64_bits"##),
     ];
     for (value, message) in cases {
         let (column, error) = parse_error(line_with(&format!(r#""metadata":{{"k":{value}}}"#)).as_bytes());
         assert!(error.contains(r#"metadata "k": "#), "{error}");
         assert!(error.contains(message), "{error}");
-        assert!(column.unwrap() >= FIELD_COLUMN + 16, "{error}");
+        assert!(column.unwrap() >= FIELD_COLUMN + 11, "{error}");
     }
 }
 

@@ -156,9 +156,11 @@ def _exit() -> None:
 
 def read_token(path: Path) -> str:
     """Read a ``--token-file``. A client sends the token as ``Authorization: Bearer TOKEN``."""
-    if not re.fullmatch(b"[!-~]+", token := path.read_bytes().strip()):
-        raise InvalidArgumentError(f"{path} must have one token of printable ASCII, without spaces")
-    return token.decode()
+    if not re.fullmatch("[!-~]+", token := path.read_text("utf-8-sig", "replace").strip()):
+        raise InvalidArgumentError(
+            f"{path} must have one token of printable ASCII, without spaces; save it as UTF-8, not UTF-16"
+        )
+    return token
 
 
 def _duration(text: str) -> timedelta:

@@ -41,7 +41,7 @@ class ChromaConfig:
 
     def __init__(self, path: Path | None) -> None:
         try:
-            self._file = dict(_flatten(dict(yaml.safe_load(path.read_text()) or {}))) if path else {}
+            self._file = dict(_flatten(dict(yaml.safe_load(path.read_bytes()) or {}))) if path else {}
         except (yaml.YAMLError, TypeError, ValueError, RecursionError) as error:
             raise InvalidArgumentError(f"Chroma's configuration is invalid: {error}") from None
         self._variables = {
