@@ -76,6 +76,7 @@ fn files_are_unchanged() {
         (path("853bf9ca"), 1546013838),
         (path("a42a4e00"), 915737146),
         (path("ca9fb172"), 3739925318),
+        (path("65785d97"), 200373061),
         (crate::golden::directory(""), 1994388437),
     ] {
         let mut hasher = crc32fast::Hasher::new();

@@ -13,6 +13,9 @@ import stratalog
 
 from ..conftest import TIMEOUT, wait_until
 from .pipeline import ROOT, Pipeline, embedding
+from .program import embed, split
+from .test_chunks import expected_rows
+from .test_labels import model
 from .test_stores import catch_up
 
 FROZEN = ROOT / "tests/data/frozen"
@@ -75,6 +78,23 @@ def check_frozen(pipeline: Pipeline, release: str) -> None:
 @pytest.mark.parametrize("release", ["ca9fb172", "853bf9ca"])
 def test_packaged_store_is_continued(pipeline, release):
     check_frozen(pipeline, release)
+
+
+def test_table_with_chunks_is_continued(pipeline):
+    extract(pipeline, "65785d97")
+    edits = [
+        {"id": "a#0", "document": "edited"},
+        {"id": "a#", "metadata": {"n": None}},
+        {"id": "d", "operation": "delete"},
+    ]
+    pipeline.expect("acme", edits)
+    with pipeline.connect() as create, pipeline.open_log() as ingest:
+        for options in ({}, {"embed": embed}, {"embed": model("other"), "split": split}):
+            with pytest.raises(stratalog.errors.InvalidArgumentError, match="feed a new table"):
+                ingest.feed(create(**options), "sqlite")
+        with ingest.feed(create(embed=embed, split=split), "sqlite") as feed:
+            feed.wait_for("acme", ingest.collection("acme").append(edits)[-1], TIMEOUT)
+    assert pipeline.rows() == expected_rows(pipeline.model)
 
 
 class UsersStore:
