@@ -157,6 +157,27 @@ def test_duration_of_a_file_without_an_arrow_schema_is_refused():
     assert '"length" has the unsupported type duration' in ingest("in.parquet").stderr
 
 
+def test_columns_of_json_and_the_index_are_read_as_fastparquet_writes_them():
+    cells = {"embedding": "[0.5,1]", "document": '{"a":1}', "tags": '["a"]', "o": '{"a":1}', "none": "null"}
+    table = pa.table(
+        {"index": [2], "id": ["a"]} | {name: pa.array([text], pa.json_()) for name, text in cells.items()}
+    )
+    with pq.ParquetWriter("in.parquet", table.schema, store_schema=False) as writer:
+        writer.write(table)
+        writer.add_key_value_metadata({"pandas": json.dumps({"columns": [], "index_columns": ["index"]})})
+    fields = {"embedding": [0.5, 1.0], "document": '{"a":1}', "metadata": {"tags": ["a"], "o.a": 1}}
+    assert load("in.parquet") == [{"id": "a", "operation": "UPSERT"} | fields]
+    assert load("in.parquet", "--metadata-columns", "index")[1]["metadata"]["index"] == 2
+
+
+@pytest.mark.parametrize("command", ["export source -o date=monday/copy", "cat source >date=monday/copy"])
+def test_copy_of_a_log_gains_nothing_from_its_directory(command):
+    assert ingest(INPUTS / "no_operation.jsonl", log="source").returncode == 0
+    Path("date=monday").mkdir()
+    subprocess.run(["sh", "-c", f'"$0" {command}', STRATALOG], check=True, timeout=300)
+    assert load("date=monday/copy") == [A, B]
+
+
 def test_maps_keep_their_missing_values_and_empty_maps():
     maps = pa.array(
         [[("a", 1), ("b", None), ("c", 3)], [], None, [("a", None)]], pa.map_(pa.string(), pa.int8())

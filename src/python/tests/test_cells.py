@@ -118,6 +118,15 @@ def test_empty_cell_of_a_text_column_is_missing(notes, dtype):
     assert metadatas(notes) == [{"k": "x"}, {"k": None}] * 4
 
 
+def test_empty_cell_of_any_other_column_is_missing(notes):
+    notes.append(
+        pd.DataFrame({"id": ["a", "b"], "document": "text", "page": [1.5, None], "none": np.nan}).to_dict(
+            "records"
+        )
+    )
+    assert metadatas(notes) == [{"page": 1.5}, None]
+
+
 def test_float_that_is_meant_keeps_its_bits(notes):
     [odd] = struct.unpack("<d", bits := bytes.fromhex("010000000000f8ff"))
     notes.append([{"id": "a", "metadata": {"k": odd, "text": "x", "list": [np.nan]}}])

@@ -5,7 +5,8 @@ use parquet::basic::{ConvertedType, LogicalType, TimeUnit, Type as PhysicalType}
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
 use parquet::data_type::{DataType, Int96};
 use parquet::schema::types::ColumnDescriptor;
-use stratalog::internal::table::{List, Time, Value, read_id};
+use stratalog::ingest::{Encoding, MetadataValue};
+use stratalog::internal::table::{List, Role, Time, Value, parse_cell, read_id};
 use uuid::Uuid;
 
 /// The Julian day number of 1970-01-01.
@@ -17,6 +18,7 @@ pub(super) enum Annotation {
     /// The physical type determines the meaning. Byte arrays are UTF-8.
     None,
     Unsigned,
+    Json,
     Uuid,
     /// A kind of time, and the nanoseconds in its unit.
     Time(Time, i128),
@@ -40,10 +42,9 @@ impl Annotation {
             (Some(LogicalType::Time(time)), _) => Annotation::Time(Time::OfDay, nanos(&time.unit)),
             (Some(LogicalType::Uuid), _) => Annotation::Uuid,
             (Some(LogicalType::Float16 | LogicalType::Unknown), _)
-            | (_, C::UTF8 | C::ENUM | C::JSON | C::INT_8 | C::INT_16 | C::INT_32 | C::INT_64) => {
-                Annotation::None
-            }
+            | (_, C::UTF8 | C::ENUM | C::INT_8 | C::INT_16 | C::INT_32 | C::INT_64) => Annotation::None,
             (_, C::UINT_8 | C::UINT_16 | C::UINT_32 | C::UINT_64) => Annotation::Unsigned,
+            (_, C::JSON) => Annotation::Json,
             (_, C::DATE) => Annotation::Time(Time::Date, Time::NANOS_PER_DAY),
             (_, C::TIMESTAMP_MILLIS) => Annotation::Time(Time::Utc, nanos(&TimeUnit::MILLIS)),
             (_, C::TIMESTAMP_MICROS) => Annotation::Time(Time::Utc, nanos(&TimeUnit::MICROS)),
@@ -60,7 +61,7 @@ impl Annotation {
         match self {
             Annotation::Unsigned => Value::integer(value.cast_unsigned().into()),
             Annotation::Time(kind, unit_nanos) => kind.at(i128::from(value) * unit_nanos),
-            Annotation::None | Annotation::Uuid => value.into(),
+            Annotation::None | Annotation::Json | Annotation::Uuid => value.into(),
         }
     }
 }
@@ -98,11 +99,20 @@ impl Column {
     }
 
     /// Returns the next row's cell. If that is to be an embedding, a list of 32-bit numbers keeps its type.
-    pub(super) fn next_cell(&mut self, is_embedding: bool) -> Result<Value, String> {
+    pub(super) fn next_cell(&mut self, role: Role, encoding: Option<Encoding>) -> Result<Value, String> {
+        let is_embedding = role == Role::Embedding;
         let values = self.next_values(is_embedding)?;
         Ok(match (self.levels.element, values) {
             _ if self.levels.is_null() => Value::MISSING,
-            (None, values) => values.into_cells().next().unwrap_or(Value::MISSING),
+            (None, values) => match (values.into_cells().next(), self.annotation) {
+                // A document can be the text of any JSON value.
+                (Some(Value::Plain(MetadataValue::Str(json))), Annotation::Json)
+                    if role != Role::Document || json.starts_with('"') =>
+                {
+                    parse_cell(&json, role, encoding).map_err(|error| format!("JSON {error}"))?
+                }
+                (cell, _) => cell.unwrap_or(Value::MISSING),
+            },
             (Some(_), _) if self.levels.elements().any(|is_present| !is_present) => {
                 List::from_iter([Value::MISSING]).finish()
             }

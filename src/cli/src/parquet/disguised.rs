@@ -76,6 +76,8 @@ fn disguised_type(field: FieldRef<'_>) -> planus::Result<Option<String>> {
 #[derive(Deserialize)]
 struct PandasSchema {
     columns: Vec<PandasColumn>,
+    #[serde(default)]
+    index_columns: Vec<serde_json::Value>,
 }
 
 #[derive(Deserialize)]
@@ -91,4 +93,12 @@ fn in_pandas(json: &str) -> impl Iterator<Item = (String, String)> {
         .into_iter()
         .filter(|column| column.numpy_type.as_ref().is_some_and(|kind| kind.starts_with("timedelta")));
     durations.filter_map(|column| Some((column.field_name?, DURATION.to_owned())))
+}
+
+/// Returns the column in which fastparquet has stored an index of pandas that has no name.
+pub(super) fn unnamed_index(file: &FileMetaData) -> Option<String> {
+    const NAME: &str = "index";
+    let entry = file.key_value_metadata()?.iter().find(|entry| entry.key == "pandas")?;
+    let schema: PandasSchema = serde_json::from_str(entry.value.as_ref()?).ok()?;
+    (schema.index_columns == [NAME]).then(|| NAME.to_owned())
 }

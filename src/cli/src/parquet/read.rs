@@ -7,7 +7,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Once};
 
 use parquet::file::reader::{FileReader, SerializedFileReader};
-use stratalog::internal::table::{CellError, Columns, Role, Row, RowReader, Survey, Value};
+use stratalog::internal::table::{CellError, Columns, Role, Row, RowReader, Survey, Value, takes_from_path};
 
 use super::column::Column;
 use super::disguised;
@@ -32,12 +32,12 @@ pub(crate) struct TableReader {
 }
 
 impl TableReader {
-    /// Reads the footer of the file called `name`, and checks that all its columns can be stored. `partition` has the cells of
-    /// further columns, unless the file has those.
+    /// Reads the footer of the file called `name`, and checks that all its columns can be stored. `partition` has the cells that
+    /// its path gives.
     pub(crate) fn open(
         file: File,
         name: Arc<str>,
-        columns: &Arc<Columns>,
+        columns: &Columns,
         partition: &[(String, Value)],
     ) -> Result<TableReader, CliError> {
         let (disguised, file) = catch_panic(|| {
@@ -47,12 +47,18 @@ impl TableReader {
         .map_err(|reason| corrupt(format!("{name}: {reason}")))?;
         let schema = file.metadata().file_metadata().schema_descr();
         let own: Vec<_> = schema.root_schema().get_fields().iter().map(|column| column.name()).collect();
-        let partition = partition.iter().filter(|(name, _)| !own.contains(&name.as_str()));
+        let partition =
+            partition.iter().filter(|(name, _)| takes_from_path(name, |column| own.contains(&column)));
         let (others, constants): (Vec<_>, _) =
             partition.map(|(name, value)| (name.as_str(), value.clone())).unzip();
 
-        let mut rule = RowReader::new(Arc::clone(columns));
-        let fields = find_fields(schema, &disguised, &others, columns, &mut rule.survey)
+        let is_unused = |index: &str| own.contains(&index) && !columns.names().any(|name| name == index);
+        let index =
+            disguised::unnamed_index(file.metadata().file_metadata()).filter(|index| is_unused(index));
+        let excluded = columns.excluded.iter().cloned().chain(index).collect();
+        let columns = Arc::new(Columns { excluded, ..columns.clone() });
+        let mut rule = RowReader::new(Arc::clone(&columns));
+        let fields = find_fields(schema, &disguised, &others, &columns, &mut rule.survey)
             .map_err(|error| error.context(&name))?;
         let read = fields.iter().map(|field| field.name.as_str());
         // The role of one column can depend on the others.
@@ -98,10 +104,10 @@ impl TableReader {
             invalid_row(format!("{name}, row {rows_read}"), index.and_then(|index| names.get(index)), &error)
         };
         let fields = columns.len();
-        let read = |index: usize, role, _| match columns.get_mut(index) {
+        let read = |index: usize, role, encoding| match columns.get_mut(index) {
             Some((values, keys)) => catch_panic(|| match keys {
                 Some(keys) => values.next_map(keys),
-                None => values.next_cell(role == Role::Embedding),
+                None => values.next_cell(role, encoding),
             })
             .map_err(|reason| refuse(Some(index), CellError { key: None, reason })),
             None => Ok(constants.get(index - fields).cloned().unwrap_or(Value::MISSING)),

@@ -72,17 +72,13 @@ pub(super) fn find_fields(
         if matches!(role, Role::Assigned | Role::Excluded) {
             continue;
         }
-        let unsupported = |kind: &str| {
-            CliError::new(Exit::BadInput, format!("column {name:?} has the unsupported type {kind}")).help(
-                format!("convert it to numbers or strings, or leave it out with `--exclude-columns {name}`"),
-            )
-        };
+        let unsupported = |kind: &str| unsupported_type(name, kind);
         if let Shape::Unsupported(kind) = shape {
             return Err(unsupported(kind));
         }
         let is_own = |other: &str| is_within(name, other) || *shape == Shape::Map && is_within(other, name);
-        if let Some((_, kind)) = disguised.iter().find(|(other, _)| is_own(other)) {
-            return Err(unsupported(kind));
+        if let Some((other, kind)) = disguised.iter().find(|(other, _)| is_own(other)) {
+            return Err(unsupported_type(if is_within(name, other) { other } else { name }, kind));
         }
         if fields.iter().any(|earlier| earlier.name == *name) {
             return Err(CliError::new(Exit::BadInput, format!("two columns are named {name:?}"))
@@ -102,7 +98,7 @@ pub(super) fn find_fields(
     let has_id = names.iter().any(|name| role(name) == Role::Id)
         || columns.chosen.iter().any(|(_, role)| *role == Role::Id);
     if !has_id {
-        return Err(missing_column("id", &names).help("choose the column of IDs with --id-column"));
+        return Err(missing_column("id", &names).help("choose the column of IDs with --id-column; if they are an index of pandas, call `reset_index` first"));
     }
     Ok(fields)
 }
@@ -114,6 +110,12 @@ impl Leaf {
             || column.logical_type_ref() == Some(&LogicalType::Float16);
         is_float && column.max_rep_level() > 0
     }
+}
+
+fn unsupported_type(name: &str, kind: &str) -> CliError {
+    CliError::new(Exit::BadInput, format!("column {name:?} has the unsupported type {kind}")).help(format!(
+        "cast it to floats, integers or strings, or leave it out with `--exclude-columns {name}`"
+    ))
 }
 
 fn missing_column(name: &str, names: &[&str]) -> CliError {

@@ -119,6 +119,17 @@ fn each_file_is_judged_as_a_whole_before_anything_is_written() {
 }
 
 #[test]
+fn mistyped_option_is_refused() {
+    for flags in ["--exclude-columns secrt", "--embedding-column secrt"] {
+        let tmp = TestDir::new();
+        for (output, _) in load(&tmp, &[json!({"id": "a", "document": "words", "secret": 1})], flags) {
+            output.fails_with(2, r#"there is no column "secrt""#);
+        }
+        assert!(records(&tmp.arg("pipe")).is_empty());
+    }
+}
+
+#[test]
 fn misspelled_field_is_refused() {
     for (name, field) in [
         ("embeding", "embedding"),
@@ -181,6 +192,7 @@ fn other_formats_are_named() {
         ("[{\"id\":\"a\"}]", "a JSON array"),
         ("[\n  {\"id\":\"a\"}\n]", "a JSON array"),
         ("{\n  \"id\": \"a\"\n}", "JSON with several lines"),
+        ("{\"id\":{\"0\":\"a\"}}", "an object for each column"),
         ("id,document\na,words", "CSV"),
         ("\u{feff}\"id\";\"document\"\r\n", "CSV"),
         ("\u{feff}{\"id\":\"a\"}\n\u{feff}{\"id\":\"b\"}", "files with byte order marks"),

@@ -153,6 +153,10 @@ def column(name: str, value: Any, item: str) -> Iterable[Any]:
     """Return a column's items in row order, with ``None`` for nulls. It converts only a few at a time, as they are needed."""
     if hasattr(value, "to_pylist"):
         return (entry for part in _parts(value) for entry in part.to_pylist())
+    if is_table(value) and item == "dicts":
+        raise _unexpected(
+            name, "a sequence of dicts", "a table; pass its rows, as in frame.to_dict('records')"
+        )
     if is_table(value) or isinstance(value, (str, bytes, Mapping, set, frozenset)) or not np.iterable(value):
         raise _unexpected(name, f"a sequence of {item}", type(value))
     if hasattr(value, "isna"):

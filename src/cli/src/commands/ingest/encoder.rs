@@ -66,7 +66,7 @@ impl Encoder {
         }
         let row =
             parse_row(line, &mut self.reader, self.layout.partition(&location.file)).map_err(|error| {
-                other_format(line, location).unwrap_or_else(|| invalid_line(location, &error))
+                other_format(line, location).unwrap_or_else(|| invalid_line(line, location, &error))
             })?;
         row.record.encode_into(payload).map_err(|error| location.invalid(error))?;
         Ok(row.collection.map_or(collection::DEFAULT.into(), Cow::Owned))
@@ -132,10 +132,12 @@ impl Encoder {
     }
 }
 
-fn invalid_line(location: &Location, error: &JsonError) -> CliError {
+fn invalid_line(line: &[u8], location: &Location, error: &JsonError) -> CliError {
     let invalid = location.invalid(error);
     if error.is_in_cell() {
-        invalid.help("the column options of `stratalog ingest --help` can choose, keep or leave out a column")
+        invalid.help("an option such as --id-column, --metadata-columns or --exclude-columns can give a column another meaning")
+    } else if line.contains(&0) || str::from_utf8(line).is_err() {
+        invalid.help("if the input is text in another encoding, save it as UTF-8")
     } else {
         invalid
     }
@@ -151,10 +153,15 @@ fn other_format(line: &[u8], location: &Location) -> Option<CliError> {
         _ if location.line > 1 => return None,
         [b'[', ..] => ("a JSON array", CONVERT_JSON),
         [b'{'] => ("JSON with several lines for each object", CONVERT_JSON),
+        line if line.starts_with(b"ARROW1") => ("Arrow's own format, or Feather", "save it as Parquet"),
+        line if line.starts_with(br#"{"id":{"#) => (
+            "an object for each column",
+            "write it with pandas' `to_json(FILE, orient=\"records\", lines=True)`",
+        ),
         [b'{', ..] => return None,
         header if header.iter().any(|byte| b",;\t".contains(byte)) && !header.contains(&0) => (
             "CSV",
-            "convert it to JSON Lines or Parquet, as with pandas' `read_csv(FILE).to_json(OUT, orient=\"records\", lines=True)`",
+            "convert it to JSON Lines or Parquet, and keep its IDs as texts, as with pandas' `read_csv(FILE, dtype={\"id\": str})`",
         ),
         _ => return None,
     };

@@ -168,7 +168,7 @@ fn decompress(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, 
     let mut magic = Vec::with_capacity(4);
     raw.by_ref().take(4).read_to_end(&mut magic)?;
     if magic == parquet::MAGIC {
-        return Err(invalid("Parquet cannot be read from a pipe".to_owned()));
+        return Err(invalid("Parquet cannot be read from a pipe; pass the file's path".to_owned()));
     }
     for (prefix, format, command) in UNSUPPORTED_FORMATS {
         if magic.starts_with(prefix) {

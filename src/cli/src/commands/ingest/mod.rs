@@ -54,10 +54,12 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 /// is required, and the default operation is UPSERT. Other columns become metadata, and so do directories such as
 /// year=2024 in a file's path. Metadata can be strings, numbers, booleans and lists of these. Dates, times and UUIDs
 /// become strings, and an object, a struct or a map becomes keys such as author.name. Any other type is rejected, unless
-/// --exclude-columns leaves that column out. Embeddings are rounded to 32-bit floats, unless their type or encoding is INT32.
+/// --exclude-columns leaves that column out. Embeddings become 32-bit floats, unless their type or encoding is INT32.
 ///
-/// The command says which column supplies each field. It refuses a column whose name looks like a misspelled field, and
-/// an input whose adds and upserts have other columns, but neither an embedding nor a document.
+/// The command says which column supplies each field. It ignores seq_id, log_offset, unix_micros and the index of pandas. It
+/// refuses a column whose name looks like a misspelled field, a column with lists of floats if none supplies the embedding, and
+/// an input whose adds and upserts have other columns, but neither an embedding nor a document. A pipe is judged by its lines
+/// so far. JSON has no dates, so they stay as their writer has put them, and a directory's value is an integer or a string.
 ///
 /// A collection is a name or a hyphenated UUID. Put id: before a UUID without hyphens.
 /// Put name: before a name that itself starts with id: or name:id:.

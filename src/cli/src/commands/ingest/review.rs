@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use stratalog::internal::table::{Objection, Role, Survey};
+use stratalog::internal::table::{Columns, Objection, Role, Survey};
 
 use super::encoder::Encoder;
 use super::input::{Lines, display_name};
@@ -23,6 +23,8 @@ const MAX_LISTED_COLUMNS: usize = 30;
 /// What is known of the columns of all inputs.
 pub(super) struct Review {
     survey: Survey,
+    /// The options, if an input is a pipe, whose columns have not been compared with them.
+    unchecked: Option<Arc<Columns>>,
     /// Whether `--collection` replaces the column of collections.
     has_collection: bool,
     description: Vec<String>,
@@ -41,6 +43,7 @@ impl Review {
     ) -> Result<Review, CliError> {
         let mut review = Review {
             survey: Survey::default(),
+            unchecked: has_pipes.then(|| Arc::clone(&layout.columns)),
             has_collection,
             description: Vec::new(),
             descriptions: 0,
@@ -58,10 +61,7 @@ impl Review {
         // A line of JSON may omit a column, so only the end of the input shows that an option is mistyped.
         let survey = &review.survey;
         match layout.columns.names().find(|name| !survey.has_column(name)) {
-            Some(name) if is_complete && survey.has_inserts() => {
-                Err(CliError::new(Exit::Usage, format!("there is no column {name:?}"))
-                    .help("check the column options"))
-            }
+            Some(name) if is_complete && survey.has_inserts() => Err(missing_column(name)),
             _ => Ok(review),
         }
     }
@@ -69,7 +69,16 @@ impl Review {
     /// Adds the findings of the rows that are next to be written, and fails if they must not be.
     pub(super) fn admit(&mut self, survey: &Survey) -> Result<(), CliError> {
         self.survey.merge(survey);
-        check(&self.survey)
+        let survey = &self.survey;
+        let Some(columns) = &self.unchecked else { return check(survey) };
+        // A mistyped option matters only if the column that it means is about to become metadata.
+        let result = match columns.names().find(|name| !survey.has_column(name)) {
+            Some(name) if !survey.columns(&[Role::Unrecognized]).is_empty() => Err(missing_column(name)),
+            _ => check(survey),
+        };
+        result.map_err(|error| {
+            error.help("a pipe is judged by its lines so far; if later ones differ, pass a file")
+        })
     }
 
     /// Returns the notes that describe the columns, unless those have been returned before.
@@ -146,6 +155,10 @@ fn preview_file(name: &OsString, layout: &Arc<Layout>, unseen: &[&str]) -> Resul
 fn is_understood(survey: &Survey, rows: u64) -> bool {
     let has_only_fields = || rows >= MIN_PREVIEW_ROWS && survey.columns(&[Role::Unrecognized]).is_empty();
     survey.objection().is_none() && (survey.has_content() || has_only_fields())
+}
+
+fn missing_column(name: &str) -> CliError {
+    CliError::new(Exit::Usage, format!("there is no column {name:?}")).help("check the column options")
 }
 
 fn check(survey: &Survey) -> Result<(), CliError> {

@@ -34,7 +34,7 @@ mod span;
 pub(super) mod value;
 mod write;
 
-pub use parse::{parse_line, parse_metadata, parse_row};
+pub use parse::{parse_cell, parse_line, parse_metadata, parse_row};
 pub use write::{write_line, write_metadata};
 
 use crate::ids::{LogOffset, SeqId};

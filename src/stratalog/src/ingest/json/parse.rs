@@ -3,11 +3,11 @@
 use std::str::FromStr;
 
 use super::span::{Entries, Label, Span};
-use super::value::{parse_value, read_cell, read_embedding};
+use super::value::{parse_value, read_cell};
 use super::{JsonError, JsonLine};
 use crate::ids::{LogOffset, SeqId};
-use crate::ingest::record::Metadata;
-use crate::ingest::table::{Role, Row, RowReader, Value, read_metadata};
+use crate::ingest::record::{Encoding, Metadata};
+use crate::ingest::table::{Role, Row, RowReader, Value, read_metadata, takes_from_path};
 
 const EXPECTED_I64: &str = "an integer from -9223372036854775808 to 9223372036854775807";
 const EXPECTED_U64: &str = "an integer from 0 to 18446744073709551615";
@@ -46,7 +46,7 @@ pub fn parse_line(line: &[u8]) -> Result<JsonLine, JsonError> {
     })
 }
 
-/// Parses one line as a row of a table. `defaults` are the cells of further columns, unless the line has those.
+/// Parses one line as a row of a table. `defaults` are the cells that its file's path gives.
 ///
 /// # Errors
 /// Fails as [`parse_line`] does, except for the fields that the log assigns.
@@ -86,6 +86,14 @@ pub fn parse_metadata(text: &str) -> Result<Metadata, JsonError> {
         .map_err(|error| JsonError::new(None, error.describe(Some("metadata"))))
 }
 
+/// Parses the cell of a column whose type is JSON, as if it were part of a line.
+///
+/// # Errors
+/// Fails if the text is not one JSON value.
+pub fn parse_cell(text: &str, role: Role, encoding: Option<Encoding>) -> Result<Value, JsonError> {
+    read_cell(Span::of(text, "value").checked()?, role, encoding)
+}
+
 /// A line whose values have yet to be parsed.
 struct Line<'a> {
     span: Span<'a>,
@@ -114,14 +122,16 @@ impl<'a> Line<'a> {
 
     fn read(&self, reader: &mut RowReader, defaults: &[(String, Value)]) -> Result<Row, JsonError> {
         let own = &self.entries.0;
-        let defaults: Vec<_> = defaults.iter().filter(|(name, _)| self.position(name).is_none()).collect();
+        let defaults: Vec<_> = defaults
+            .iter()
+            .filter(|(name, _)| takes_from_path(name, |own| self.position(own).is_some()))
+            .collect();
         let names: Vec<_> =
             own.iter().map(|(name, _)| name).chain(defaults.iter().map(|(name, _)| name)).collect();
         reader.read(
             &names,
             |index, role, encoding| match self.cell(index) {
-                Some(cell) if role == Role::Embedding => read_embedding(cell, encoding),
-                Some(cell) => read_cell(cell, role == Role::Metadata),
+                Some(cell) => read_cell(cell, role, encoding),
                 None => {
                     Ok(defaults.get(index - own.len()).map_or(Value::MISSING, |(_, value)| value.clone()))
                 }

@@ -70,6 +70,11 @@ impl<'a> Span<'a> {
         serde_json::from_str(self.text).map_err(|error| self.syntax_error(&error))
     }
 
+    /// Fails unless the span is one JSON value, which its other methods assume.
+    pub(super) fn checked(self) -> Result<Self, JsonError> {
+        serde_json::from_str::<&RawValue>(self.text).map(|_| self).map_err(|error| self.syntax_error(&error))
+    }
+
     pub(super) fn integer<T: FromStr>(self, expected: &str) -> Result<T, JsonError> {
         self.text.parse().map_err(|_| self.mismatch(expected))
     }

@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 use super::JsonError;
 use super::span::{Entries, Label, Span, for_each_element};
 use crate::ingest::record::{Embedding, Encoding, MetadataValue, SparseVector};
+use crate::ingest::table::columns::Role;
 use crate::ingest::table::value::{List, MAX_DEPTH, Value, excerpt};
 
 const EXPECTED_I32: &str = "an integer from -2147483648 to 2147483647";
@@ -23,18 +24,17 @@ pub(in crate::ingest) fn parse_value(text: &str) -> Result<Value, JsonError> {
     read_object(Span::of(text, "metadata"), 0, true)
 }
 
-/// Reads a cell. In an object of metadata, the key `#type` is not a tag.
-pub(super) fn read_cell(cell: Span<'_>, is_metadata: bool) -> Result<Value, JsonError> {
-    if is_metadata && cell.text.starts_with('{') { read_object(cell, 0, true) } else { read_value(cell, 0) }
-}
-
-/// Reads the cell that supplies an embedding.
-pub(super) fn read_embedding(cell: Span<'_>, encoding: Option<Encoding>) -> Result<Value, JsonError> {
-    Ok(match encoding {
-        _ if cell.text == "null" => Value::MISSING,
-        None | Some(Encoding::Float32) => Value::Embedding(Embedding::F32(read_floats(cell)?)),
-        Some(Encoding::Int32) => Value::Embedding(Embedding::I32(read_integers(cell, EXPECTED_I32)?)),
-    })
+/// Reads a cell for its role. In an object of metadata, the key `#type` is not a tag.
+pub(super) fn read_cell(cell: Span<'_>, role: Role, encoding: Option<Encoding>) -> Result<Value, JsonError> {
+    match (role, encoding) {
+        _ if cell.text == "null" => Ok(Value::MISSING),
+        (Role::Embedding, Some(Encoding::Int32)) => {
+            Ok(Value::Embedding(Embedding::I32(read_integers(cell, EXPECTED_I32)?)))
+        }
+        (Role::Embedding, _) => Ok(Value::Embedding(Embedding::F32(read_floats(cell)?))),
+        (Role::Metadata, _) if cell.text.starts_with('{') => read_object(cell, 0, true),
+        _ => read_value(cell, 0),
+    }
 }
 
 fn read_floats(list: Span<'_>) -> Result<Vec<f32>, JsonError> {

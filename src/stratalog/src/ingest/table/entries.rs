@@ -34,7 +34,9 @@ impl Entries {
             }
             Value::Embedding(_) | Value::Unsupported(_) => {
                 let expected = "a string, a number, a boolean, a date, a time, or a list of one of those";
-                return Err(value.mismatch(expected).in_key(&key));
+                return Err(
+                    CellError::new(format!("expected {expected}, found {value}; convert it")).in_key(&key)
+                );
             }
         }
         Ok(())

@@ -5,7 +5,7 @@
 
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod columns;
+pub(super) mod columns;
 mod entries;
 mod fields;
 mod row;
@@ -14,7 +14,7 @@ mod survey;
 mod time;
 pub(super) mod value;
 
-pub use columns::{Columns, Role, is_within};
+pub use columns::{Columns, Role, is_within, takes_from_path};
 pub use fields::{read_id, read_metadata, read_operation, read_text};
 pub use row::{Row, RowReader};
 pub use survey::{Objection, Survey};
