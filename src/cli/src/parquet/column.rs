@@ -3,7 +3,7 @@
 use half::f16;
 use parquet::basic::{ConvertedType, LogicalType, TimeUnit, Type as PhysicalType};
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
-use parquet::data_type::{DataType, Int96};
+use parquet::data_type::{ByteArray, DataType, Int96};
 use parquet::schema::types::ColumnDescriptor;
 use stratalog::ingest::{Encoding, MetadataValue};
 use stratalog::internal::table::{List, Role, Time, Value, parse_cell, read_id};
@@ -104,7 +104,7 @@ impl Column {
         let values = self.next_values(is_embedding)?;
         Ok(match (self.levels.element, values) {
             _ if self.levels.is_null() => Value::MISSING,
-            (None, values) => match (values.into_cells().next(), self.annotation) {
+            (None, values) => match (values.into_first(), self.annotation) {
                 // A document can be the text of any JSON value.
                 (Some(Value::Plain(MetadataValue::Str(json))), Annotation::Json)
                     if role != Role::Document || json.starts_with('"') =>
@@ -113,7 +113,7 @@ impl Column {
                 }
                 (cell, _) => cell.unwrap_or(Value::MISSING),
             },
-            (Some(_), _) if self.levels.elements().any(|is_present| !is_present) => {
+            (Some(_), values) if values.len() < self.levels.elements().len() => {
                 List::from_iter([Value::MISSING]).finish()
             }
             (Some(_), Values::F32(floats)) if is_embedding => Value::Embedding(floats.into()),
@@ -131,7 +131,7 @@ impl Column {
             return Ok(Value::MISSING);
         }
         if keys.levels.elements().any(|is_present| !is_present)
-            || keys.levels.elements().count() != self.levels.elements().count()
+            || keys.levels.elements().len() != self.levels.elements().len()
         {
             return Err("expected a map with a key for each value".to_owned());
         }
@@ -163,9 +163,13 @@ impl Column {
             ColumnReader::Int96ColumnReader(reader) => Values::of(levels.read(reader)?, read_int96),
             ColumnReader::BoolColumnReader(reader) => Values::of(levels.read(reader)?, Value::from),
             ColumnReader::ByteArrayColumnReader(reader) => {
-                Values::Cells(try_map(levels.read(reader)?, |text| {
+                let read = |text: &ByteArray| {
                     str::from_utf8(text.data()).map(Value::from).map_err(|error| error.to_string())
-                })?)
+                };
+                match levels.read(reader)?.as_slice() {
+                    [text] => Values::One(read(text)?),
+                    texts => Values::Cells(texts.iter().map(read).collect::<Result<_, _>>()?),
+                }
             }
             ColumnReader::FixedLenByteArrayColumnReader(reader) => match annotation {
                 Annotation::Uuid => Values::Cells(try_map(levels.read(reader)?, |id| {
@@ -214,7 +218,7 @@ impl Levels {
     }
 
     /// Returns whether each element of a list or a map has a value.
-    fn elements(&self) -> impl Iterator<Item = bool> {
+    fn elements(&self) -> impl ExactSizeIterator<Item = bool> {
         let is_empty = self.definition.first().copied() < self.element;
         let levels = if is_empty { &[] } else { self.definition.as_slice() };
         levels.iter().map(|level| *level == self.value)
@@ -227,11 +231,34 @@ enum Values {
     F64(Vec<f64>),
     I32(Vec<i32>),
     Cells(Vec<Value>),
+    /// Most columns have one value in a row, which needs no list.
+    One(Value),
 }
 
 impl Values {
-    fn of<T>(values: Vec<T>, convert: impl FnMut(T) -> Value) -> Values {
-        Values::Cells(values.into_iter().map(convert).collect())
+    fn of<T: Copy>(values: Vec<T>, mut convert: impl FnMut(T) -> Value) -> Values {
+        match values[..] {
+            [value] => Values::One(convert(value)),
+            _ => Values::Cells(values.into_iter().map(convert).collect()),
+        }
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Values::F32(floats) => floats.len(),
+            Values::F64(floats) => floats.len(),
+            Values::I32(integers) => integers.len(),
+            Values::Cells(cells) => cells.len(),
+            Values::One(_) => 1,
+        }
+    }
+
+    fn into_first(self) -> Option<Value> {
+        match self {
+            Values::One(cell) => Some(cell),
+            Values::F64(floats) => floats.first().copied().map(Value::from),
+            values => values.into_cells().next(),
+        }
     }
 
     fn into_cells(self) -> std::vec::IntoIter<Value> {
@@ -240,6 +267,7 @@ impl Values {
             Values::F64(floats) => floats.into_iter().map(Value::from).collect(),
             Values::I32(integers) => integers.into_iter().map(Value::from).collect(),
             Values::Cells(cells) => cells,
+            Values::One(cell) => vec![cell],
         };
         cells.into_iter()
     }

@@ -126,8 +126,8 @@ impl<'a> Line<'a> {
             .iter()
             .filter(|(name, _)| takes_from_path(name, |own| self.position(own).is_some()))
             .collect();
-        let names: Vec<_> =
-            own.iter().map(|(name, _)| name).chain(defaults.iter().map(|(name, _)| name)).collect();
+        let names: Vec<&str> =
+            own.iter().map(|(name, _)| &**name).chain(defaults.iter().map(|(name, _)| &**name)).collect();
         reader.read(
             &names,
             |index, role, encoding| match self.cell(index) {
@@ -137,8 +137,7 @@ impl<'a> Line<'a> {
                 }
             },
             |index, error| {
-                let message =
-                    error.describe(index.and_then(|index| names.get(index)).map(|name| name.as_str()));
+                let message = error.describe(index.and_then(|index| names.get(index)).copied());
                 match index.and_then(|index| self.cell(index)) {
                     Some(cell) => cell.fail(message),
                     None => JsonError::new(None, message),

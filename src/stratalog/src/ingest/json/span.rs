@@ -1,5 +1,6 @@
 //! Slices of a line that know their column.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -82,6 +83,10 @@ impl<'a> Span<'a> {
     pub(super) fn string(self) -> Result<String, JsonError> {
         if !self.text.starts_with('"') {
             return Err(self.mismatch("a string"));
+        }
+        let inner = self.text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
+        if let Some(plain) = inner.filter(|text| !text.as_bytes().contains(&b'\\')) {
+            return Ok(plain.to_owned());
         }
         // The syntax has already been validated, so only an unpaired surrogate escape can fail here.
         serde_json::from_str(self.text).map_err(|_| self.mismatch("a string without unpaired surrogates"))
@@ -176,12 +181,16 @@ impl<'de, F: FnMut(&'de RawValue) -> bool> Visitor<'de> for ElementVisitor<F> {
 }
 
 /// The entries of an object in input order, including any duplicate keys.
-#[derive(Default)]
-pub(super) struct Entries<'a>(pub(super) Vec<(String, &'a RawValue)>);
+pub(super) struct Entries<'a>(pub(super) Vec<(Cow<'a, str>, &'a RawValue)>);
+
+/// A key, which is copied only if it has an escape.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl<'de> Deserialize<'de> for Entries<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Entries::default())
+        deserializer.deserialize_map(Entries(Vec::with_capacity(8)))
     }
 }
 
@@ -193,8 +202,8 @@ impl<'de> Visitor<'de> for Entries<'de> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some(entry) = map.next_entry()? {
-            self.0.push(entry);
+        while let Some((Key(key), value)) = map.next_entry()? {
+            self.0.push((key, value));
         }
         Ok(self)
     }

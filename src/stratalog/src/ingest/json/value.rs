@@ -97,11 +97,12 @@ fn read_object(object: Span<'_>, depth: usize, is_metadata: bool) -> Result<Valu
     if !is_metadata && entries.iter().any(|(key, _)| key == TAG) {
         return read_tagged(object).map(Value::Plain);
     }
-    let read = |(key, raw): (String, &RawValue)| {
+    let mut members = Vec::with_capacity(entries.len());
+    for (key, raw) in entries {
         let value = read_value(object.subspan(raw.get()).with_name(Label::Key(&key)), depth + 1)?;
-        Ok((key, value))
-    };
-    entries.into_iter().map(read).collect::<Result<_, _>>().map(Value::Object)
+        members.push((key.into_owned(), value));
+    }
+    Ok(Value::Object(members))
 }
 
 /// Reads a list. Its elements are not read as lists or objects, which bounds the depth of the recursion.
@@ -122,7 +123,7 @@ fn read_scalar(value: Span<'_>) -> Result<Value, JsonError> {
         Some(b'n') => Value::MISSING,
         Some(b'[') => Value::Unsupported("a list".to_owned()),
         Some(b'{') => Value::Unsupported("an object".to_owned()),
-        _ if value.text.contains(['.', 'e', 'E']) => {
+        _ if value.text.bytes().any(|byte| matches!(byte, b'.' | b'e' | b'E')) => {
             let finite = value.text.parse().ok().filter(|value: &f64| value.is_finite());
             finite.ok_or_else(|| value.mismatch("a finite f64"))?.into()
         }

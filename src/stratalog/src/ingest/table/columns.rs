@@ -118,7 +118,7 @@ pub(super) fn is_metadata(name: &str) -> bool {
 
 /// Returns the key of a member of the column of metadata.
 pub(super) fn metadata_key(name: &str) -> Option<&str> {
-    name.split_once('.').and_then(|(column, key)| is_metadata(column).then_some(key))
+    METADATA.iter().find_map(|column| name.strip_prefix(column)?.strip_prefix('.'))
 }
 
 /// Returns the field from whose name a column's differs only in its case, a plural, or one letter.

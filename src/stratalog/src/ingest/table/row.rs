@@ -24,13 +24,23 @@ pub struct RowReader {
     columns: Arc<Columns>,
     /// What the rows have shown, which the caller may take.
     pub survey: Survey,
+    plan: Plan,
+}
+
+/// The roles of the last row's columns. Most rows have the same columns, and finding those roles costs as much as a short cell.
+#[derive(Debug, Clone, Default)]
+struct Plan {
+    names: Vec<String>,
+    /// The columns to read, by their index, in the order in which to read them.
+    cells: Vec<(usize, Role)>,
+    roles: u16,
 }
 
 impl RowReader {
     /// Creates a reader for the columns that the user has named.
     #[must_use]
     pub fn new(columns: Arc<Columns>) -> Self {
-        RowReader { columns, survey: Survey::default() }
+        RowReader { columns, survey: Survey::default(), plan: Plan::default() }
     }
 
     /// Returns the record of a row with the columns `names`.
@@ -46,22 +56,39 @@ impl RowReader {
         mut read: impl FnMut(usize, Role, Option<Encoding>) -> Result<Value, E>,
         refuse: impl Fn(Option<usize>, CellError) -> E,
     ) -> Result<Row, E> {
-        let has_column = |wanted: &str| names.iter().any(|name| name.as_ref() == wanted);
-        let columns = names.iter().map(|name| (name.as_ref(), self.columns.role(name.as_ref(), has_column)));
-        let mut columns: Vec<_> = columns.enumerate().collect();
-        let mut draft = Draft::new(&self.columns, &mut self.survey);
-        for (index, (name, role)) in columns.iter().copied() {
-            draft.add_column(name, role).map_err(|error| refuse(Some(index), error))?;
+        // A survey that replaces a taken one has yet to learn the columns.
+        let is_planned = self.survey.column_count() > 0
+            && self.plan.names.len() == names.len()
+            && self.plan.names.iter().zip(names).all(|(planned, name)| planned == name.as_ref());
+        if !is_planned {
+            self.make_plan(names).map_err(|(index, error)| refuse(Some(index), error))?;
         }
-        // The encoding says how to read the embedding.
-        columns.sort_by_key(|(_, (_, role))| *role != Role::Encoding);
-        for (index, (name, role)) in columns {
-            if !matches!(role, Role::Assigned | Role::Excluded) {
-                let value = read(index, role, draft.encoding_of(name))?;
-                draft.set(name, role, value, false).map_err(|error| refuse(Some(index), error))?;
-            }
+        let mut draft = Draft::new(&self.columns, &mut self.survey, self.plan.roles);
+        for &(index, role) in &self.plan.cells {
+            let name = names.get(index).map_or("", AsRef::as_ref);
+            let value = read(index, role, draft.encoding_of(name))?;
+            draft.set(name, role, value, false).map_err(|error| refuse(Some(index), error))?;
         }
         draft.finish().map_err(|error| refuse(None, error))
+    }
+
+    /// Gives each column its role, and surveys it. An error comes with the index of its column.
+    fn make_plan(&mut self, names: &[impl AsRef<str>]) -> Result<(), (usize, CellError)> {
+        self.plan = Plan::default();
+        let names: Vec<_> = names.iter().map(|name| name.as_ref().to_owned()).collect();
+        let mut draft = Draft::new(&self.columns, &mut self.survey, 0);
+        let mut cells = Vec::with_capacity(names.len());
+        for (index, name) in names.iter().enumerate() {
+            let role = self.columns.role(name, |wanted| names.iter().any(|name| name == wanted));
+            draft.add_column(name, role).map_err(|error| (index, error))?;
+            if !matches!(role, Role::Assigned | Role::Excluded) {
+                cells.push((index, role));
+            }
+        }
+        // The encoding says how to read the embedding.
+        cells.sort_by_key(|(_, role)| *role != Role::Encoding);
+        self.plan = Plan { names, cells, roles: draft.roles };
+        Ok(())
     }
 }
 
@@ -77,9 +104,9 @@ struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    fn new(columns: &'a Columns, survey: &'a mut Survey) -> Self {
+    fn new(columns: &'a Columns, survey: &'a mut Survey, roles: u16) -> Self {
         let row = Row { collection: None, record: OperationRecord::upsert("") };
-        Draft { columns, survey, roles: 0, id: None, row, entries: Entries::default() }
+        Draft { columns, survey, roles, id: None, row, entries: Entries::default() }
     }
 
     fn has_role(&self, role: Role) -> bool {
