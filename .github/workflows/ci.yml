@@ -34,13 +34,18 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.stages }}
       # The gate installs PostgreSQL 18, actionlint and cargo-deny from conda-forge, and `stores` installs pgvector.
       - if: matrix.stages == 'services' || matrix.stages == 'stores'
         uses: mamba-org/setup-micromamba@v2
+      # One test runs Chroma's JavaScript client.
+      - if: contains(matrix.stages, 'chroma')
+        uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # One test mounts file systems in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.stages }}
@@ -49,7 +54,7 @@ jobs:
   container:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
-    container: rust:1.95
+    container: rust:1.100
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
@@ -66,7 +71,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - uses: Swatinem/rust-cache@v2
       # Mounting file systems requires root.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run disks
@@ -84,7 +89,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - uses: Swatinem/rust-cache@v2
       - run: cargo test --locked --config .ci/full.toml --no-fail-fast
         timeout-minutes: 45
@@ -97,7 +102,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
         timeout-minutes: 15
@@ -116,7 +121,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
         timeout-minutes: 15
@@ -130,7 +135,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       # The disk tests require root.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run explore 4h
       - if: failure()
@@ -167,11 +172,16 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - if: contains(matrix.command, 'SANITIZER')
         run: rustup toolchain install nightly --profile minimal
       # The suites install PostgreSQL 18 and cargo-deny from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
+      # One test runs Chroma's JavaScript client.
+      - if: contains(matrix.command, 'chroma')
+        uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # Docker's policy can drop the packets between the network namespaces of a PostgreSQL cluster.
       - if: contains(matrix.command, 'ALL_FAULTS')
         run: sudo iptables --policy FORWARD ACCEPT

@@ -21,7 +21,7 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - name: The tag, the manifests and the changelog agree
         if: github.ref_type == 'tag'
         run: |
@@ -52,7 +52,7 @@ jobs:
           persist-credentials: false
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
+          toolchain: 1.100.1
       - if: matrix.arch != 'x86_64'
         run: cargo test --locked --config .ci/full.toml
         timeout-minutes: 45
@@ -74,7 +74,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - run: cargo test --locked --config .ci/full.toml -p stratalog -p stratalog-integration
         timeout-minutes: 45
       - run: .ci/pages --write
@@ -100,7 +100,7 @@ jobs:
         with:
           persist-credentials: false
       - if: matrix.arch != 'amd64'
-        run: rustup default 1.95.0 && cargo test --locked --config .ci/full.toml
+        run: rustup default 1.100.1 && cargo test --locked --config .ci/full.toml
         timeout-minutes: 45
       - run: docker build -f docs/deploy/Containerfile -t "$IMAGE" .
       - name: Test the image
@@ -129,7 +129,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup default 1.95.0
+      - run: rustup default 1.100.1
       - run: .ci/pages --write
       # crates.io accepts five new crates at once, and then one every ten minutes. `cargo publish --workspace` neither
       # waits nor resumes, so this goes through the crates in dependency order. CI has built each from its archive.
