@@ -302,7 +302,7 @@ impl Config {
                 return Err(ConfigError(format!("{} {problem}", path.display())));
             }
             check_syntax(file)?;
-            figment = figment.merge(Toml::file_exact(file));
+            figment = figment.merge(Toml::file(file).search(false).required(true));
         }
         let variables = variables()?;
         for Variable { key, value, .. } in &variables {

@@ -144,7 +144,7 @@ impl ServerCertVerifier for Verifier {
         // rustls parses only X.509 v3, but `openssl x509 -req` creates v1 certificates before OpenSSL
         // 3.2.
         let key = Certificate::from_der(certificate)
-            .and_then(|parsed| parsed.tbs_certificate.subject_public_key_info.to_der());
+            .and_then(|parsed| parsed.tbs_certificate().subject_public_key_info().to_der());
         match key {
             Ok(key) => {
                 crypto::verify_tls13_signature_with_raw_key(message, &key.into(), signature, &self.algorithms)
@@ -160,7 +160,7 @@ impl ServerCertVerifier for Verifier {
 
 fn is_valid_at(certificate: &[u8], now: UnixTime) -> bool {
     Certificate::from_der(certificate).is_ok_and(|certificate| {
-        let validity = certificate.tbs_certificate.validity;
+        let validity = certificate.tbs_certificate().validity();
         let [start, end] = [validity.not_before, validity.not_after].map(|time| time.to_unix_duration());
         (start.as_secs()..=end.as_secs()).contains(&now.as_secs())
     })
@@ -168,12 +168,12 @@ fn is_valid_at(certificate: &[u8], now: UnixTime) -> bool {
 
 /// Returns whether the certificate has no alternative names and its common name matches `host`.
 fn matches_common_name(certificate: &[u8], host: &str) -> bool {
-    let Ok(Certificate { tbs_certificate: fields, .. }) = Certificate::from_der(certificate) else {
+    let Ok(certificate) = Certificate::from_der(certificate) else { return false };
+    let fields = certificate.tbs_certificate();
+    let common_name = fields.subject().iter().find(|item| item.oid == COMMON_NAME);
+    let (Some(common_name), Ok(None)) = (common_name, fields.get_extension::<SubjectAltName>()) else {
         return false;
     };
-    let common_name =
-        fields.subject.0.iter().flat_map(|set| set.0.iter()).find(|item| item.oid == COMMON_NAME);
-    let (Some(common_name), Ok(None)) = (common_name, fields.get::<SubjectAltName>()) else { return false };
     let pattern = common_name.value.value();
     match (pattern.strip_prefix(b"*."), host.split_once('.')) {
         (Some(suffix), Some((_, domain))) => suffix.eq_ignore_ascii_case(domain.as_bytes()),

@@ -96,13 +96,16 @@ impl Acceptor {
 }
 
 fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
-    let validity = Certificate::from_der(certificate).ok()?.tbs_certificate.validity;
+    let validity = *Certificate::from_der(certificate).ok()?.tbs_certificate().validity();
     UNIX_EPOCH.checked_add(validity.not_after.to_unix_duration())
 }
 
 fn is_ca(certificate: &CertificateDer<'_>) -> bool {
     Certificate::from_der(certificate).is_ok_and(|certificate| {
-        matches!(certificate.tbs_certificate.get(), Ok(Some((_, BasicConstraints { ca: true, .. }))))
+        matches!(
+            certificate.tbs_certificate().get_extension(),
+            Ok(Some((_, BasicConstraints { ca: true, .. })))
+        )
     })
 }
 
