@@ -2,12 +2,15 @@
 
 pub(crate) mod committer;
 pub(crate) mod completion;
+mod direct;
 pub(crate) mod flush;
 pub(crate) mod full_volume;
+mod group;
 pub(crate) mod group_commit;
 pub(crate) mod group_delay;
 pub(crate) mod idle;
 mod pauses;
+mod sequencer;
 pub(crate) mod staging;
 mod stale;
 mod unreported;
