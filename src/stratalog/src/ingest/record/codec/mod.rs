@@ -53,9 +53,12 @@
 
 mod decode;
 mod encode;
+mod metadata_view;
+mod reader;
 
-pub use decode::{EmbeddingView, MetadataView, RecordView, ValueView};
+pub use decode::{EmbeddingView, RecordView};
 pub(super) use encode::{encode, encoded_bytes};
+pub use metadata_view::{MetadataView, ValueView};
 
 pub use crate::error::{DecodeError, EncodeError};
 
