@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use pyo3::buffer::PyBuffer;
-use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
 use pyo3::types::PyString;
@@ -14,7 +13,7 @@ use stratalog::ingest::{EmbeddingRef, EncodeError, Metadata, MetadataValue, Oper
 use stratalog::internal::table::{self, CellError, Value};
 
 use crate::dicts::Dicts;
-use crate::errors::{exception, new_exception, unexpected_value};
+use crate::errors::{exception, unexpected_value};
 use crate::log::Log;
 use crate::room::Room;
 use crate::{cell, record};
@@ -198,17 +197,6 @@ pub(crate) fn push(batch: &mut stratalog::Batch, index: usize, record: &Operatio
         exception(Error::Record { index, id, error })
     };
     batch.try_push_with(|bytes| record.encode_into(bytes)).map_err(record_error)
-}
-
-/// Wraps `error` in a `RecordError` that identifies the record by its index in the batch.
-pub(crate) fn with_record_index(py: Python<'_>, index: usize, error: PyErr) -> PyErr {
-    if !error.is_instance_of::<PyException>(py) {
-        return error; // `KeyboardInterrupt` and `SystemExit` must propagate unchanged.
-    }
-    let message = format!("record {index}: {}", error.value(py));
-    let wrapped = new_exception("RecordError", message, &[("index", index as u64)]);
-    wrapped.set_cause(py, Some(error));
-    wrapped
 }
 
 fn string_at(column: &Option<Vec<Option<PyBackedStr>>>, index: usize) -> Option<&str> {

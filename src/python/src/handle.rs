@@ -6,14 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use pyo3::prelude::*;
 use stratalog::ingest::{Feed, Ingest, PendingAppend, Subscriptions};
 use stratalog::internal::{AppendOptions, Cancellation};
-use stratalog::{Appended, StreamId};
+use stratalog::{Appended, Batch, StreamId};
 
-use crate::batch::Batch;
 use crate::callback::Interrupt;
 use crate::errors::exception;
-use crate::log::Stream;
 use crate::pending::Pending;
 use crate::pool::{self, Pool};
+use crate::stream::Stream;
 
 const MAX_READ_THREADS: usize = 16;
 
@@ -141,7 +140,7 @@ impl Handle {
         let interrupt = self.inline(stream.0.id());
         let token = Cancellation::default();
         let pending =
-            py.detach(|| token.scope(|| self.ingest.collection(stream.0).append_async((&*batch.0, options))));
+            py.detach(|| token.scope(|| self.ingest.collection(stream.0).append_async((batch, options))));
         let mut append = CancelOnDrop { ingest: self.ingest.clone(), token: Some(token), pending };
         Pending::new(async move {
             let result = (&mut append.pending).await;

@@ -3,21 +3,20 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
-use std::time::Duration;
 
-use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::{Ingest, IngestOptions, LogRecord};
 use stratalog::internal::{Cancellation, PAGE_BYTES, PAGE_RECORDS};
-use stratalog::{Error, LogOffset, ProducerId, SeqId, Start, StreamId, StreamName, SubscriptionId};
+use stratalog::{Error, LogOffset, ProducerId, SeqId, Start, SubscriptionId};
 
 use crate::batch::Batch;
 use crate::callback::{Callback, Key};
 use crate::cursor::{Cursor, CursorTuple, cursor_tuple};
-use crate::errors::{exception, invalid_argument, unexpected_value};
+use crate::errors::{exception, invalid_argument};
 use crate::handle::{AppendedTuple, Handle, appended_tuple};
 use crate::location::{Directory, reject_postgres};
+use crate::options::{self, callback_timeout, timeout};
 use crate::pending::Pending;
 use crate::pool::{interruptible, with_timeout};
 use crate::process::ProcessLocal;
@@ -26,7 +25,7 @@ use crate::read::Reader;
 use crate::record::Uuid;
 use crate::records::Records;
 use crate::room::Room;
-use crate::{interpreter, options};
+use crate::stream::Stream;
 
 /// An open log and its subscriptions. `stratalog.Log` and `stratalog.Ingest` both wrap this class.
 #[pyclass(frozen, weakref, module = "stratalog._native")]
@@ -94,7 +93,7 @@ impl Log {
         producer: Option<(u128, u64)>,
         next_offset: Option<u64>,
     ) -> PyResult<Pending> {
-        Ok(self.handle()?.submit(py, stream, batch.get(), &options::for_submit(producer, next_offset)))
+        Ok(self.handle()?.submit(py, stream, &batch.get().0, &options::for_submit(producer, next_offset)))
     }
 
     /// Opens a reader for the raw records of one stream, or of all streams.
@@ -510,49 +509,5 @@ impl Log {
         interruptible(py, move || handle.refresh().and_then(|()| operation(&handle.ingest)))
             .inspect_err(|_| ingest.admin().fence())?
             .map_err(exception)
-    }
-}
-
-/// Parses the time to wait for callbacks. During finalization, they can never return.
-pub(crate) fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
-    timeout(if interpreter::is_finalizing() { Some(0.0) } else { seconds })
-}
-
-pub(crate) fn timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
-    seconds.map(|seconds| options::duration("timeout", seconds)).transpose()
-}
-
-/// A stream, given as a `str`, a `uuid.UUID` or a `stratalog.CollectionKey`.
-pub(crate) struct Stream(pub(crate) StreamName);
-
-impl FromPyObject<'_, '_> for Stream {
-    type Error = PyErr;
-
-    fn extract(stream: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        if let Ok(name) = stream.extract::<String>() {
-            let name = StreamName::from(name);
-            return name.check().map(|()| Stream(name)).map_err(exception);
-        }
-        if stream.is_instance(Key::class(stream.py())?)? {
-            let Stream(by_id) = stream.getattr("id")?.extract()?;
-            return Ok(Stream(StreamName::stored(by_id.id(), stream.getattr("name")?.extract()?)));
-        }
-        let number = stream.getattr("int").and_then(|number| number.extract());
-        let number = number.map_err(|_| unexpected_value("stream", "a name or a UUID", &*stream))?;
-        Ok(Stream(StreamId::from_u128(number).into()))
-    }
-}
-
-impl<'py> IntoPyObject<'py> for Stream {
-    type Target = PyAny;
-    type Output = Bound<'py, PyAny>;
-    type Error = PyErr;
-
-    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        // A name that is a UUID would not lead back to its stream.
-        match self.0.name().filter(|name| StreamName::spelled_id(name).is_none()) {
-            Some(name) => name.into_bound_py_any(py),
-            None => Uuid(self.0.id()).into_bound_py_any(py),
-        }
     }
 }

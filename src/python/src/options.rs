@@ -15,8 +15,9 @@ use stratalog_client::ClientOptions;
 
 use crate::callback::{self, Callback, Key};
 use crate::errors::{invalid_argument, unexpected_value};
-use crate::log::Stream;
+use crate::interpreter;
 use crate::record::LogRecord;
+use crate::stream::Stream;
 
 const SECONDS: &str = "a non-negative number of seconds";
 
@@ -258,6 +259,15 @@ pub(crate) fn for_feed(cursor: &Bound<'_, PyAny>, kwargs: &Bound<'_, PyDict>) ->
 
 fn intervals(pair: &Bound<'_, PyAny>) -> PyResult<(Duration, Duration)> {
     Ok((seconds(&pair.get_item(0)?)?, seconds(&pair.get_item(1)?)?))
+}
+
+/// Parses the time to wait for callbacks. During finalization, they can never return.
+pub(crate) fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
+    timeout(if interpreter::is_finalizing() { Some(0.0) } else { seconds })
+}
+
+pub(crate) fn timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
+    seconds.map(|seconds| duration("timeout", seconds)).transpose()
 }
 
 pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {

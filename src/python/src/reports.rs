@@ -15,10 +15,11 @@ use stratalog::stats::SnapshotReport;
 use crate::errors::exception;
 use crate::interpreter;
 use crate::location::Directory;
-use crate::log::{Log, Stream};
+use crate::log::Log;
 use crate::options;
 use crate::pool::interruptible;
 use crate::record::Uuid;
+use crate::stream::Stream;
 
 /// Copies the listed fields of a struct into a new dict.
 macro_rules! dict {

@@ -5,8 +5,7 @@ use pyo3::types::{PyList, PyString};
 use stratalog::ingest::Ingest;
 use stratalog::{Error, Resource};
 
-use crate::batch::with_record_index;
-use crate::errors::exception;
+use crate::errors::{exception, with_record_index};
 use crate::interpreter;
 
 /// The limits of a batch, and a lower bound of its size so far.
