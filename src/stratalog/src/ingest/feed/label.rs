@@ -1,17 +1,17 @@
 //! Makes sure that a store has one cursor, and a cursor one store.
 //!
 //! A store keeps its *label* as the position of [`StreamId::ALL`]. The label names the cursor, and has a random number. The
-//! process that delivers writes a new one whenever the [board](super::board) lacks it, and then publishes it there. Whoever
+//! process that delivers writes a new one whenever the [board](crate::ingest::board) lacks it, and then publishes it there. Whoever
 //! withdraws the label from the board, and then finds the next one in its own store, therefore has the same store as that
 //! process. A copy of the store does not pass this test, and a process that has been killed gives no answer.
 
 use std::time::Duration;
 
-use super::board::Board;
 use super::store::StoreResult;
 use super::writer::Writer;
 use crate::hub::Interrupt;
-use crate::ingest::subscriptions::{Tenure, Term};
+use crate::ingest::board::Board;
+use crate::ingest::lease::{Tenure, Term};
 use crate::sync::atomic::Ordering;
 use crate::sync::{Instant, Mutex, thread};
 use crate::{Error, StreamId};

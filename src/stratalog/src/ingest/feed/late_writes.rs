@@ -1,15 +1,15 @@
 //! Repairs the writes that a process makes after it has lost the lease, as when it was paused.
 //!
 //! Such a write can undo newer ones in a store without transactions, and the successor's next write hides that. The process
-//! therefore reports it on the [board](super::board), and the holder moves the store's position back to before it.
+//! therefore reports it on the [board](crate::ingest::board), and the holder moves the store's position back to before it.
 
-use super::board::LateWrite;
 use super::rule::Standing;
 use super::store::StoreResult;
 use super::writer::Writer;
 use crate::hub::{Interrupt, LeaseState};
+use crate::ingest::board::LateWrite;
+use crate::ingest::lease::{Lease, Term};
 use crate::ingest::notes::Note;
-use crate::ingest::subscriptions::{Lease, Term};
 use crate::sync::{Instant, thread};
 use crate::{LogOffset, StreamName};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::ingest::subscriptions::Tenure;
+use crate::ingest::lease::Tenure;
 use crate::sync::Instant;
 
 /// The longest pause after a comparison that has failed.

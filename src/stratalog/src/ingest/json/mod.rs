@@ -30,8 +30,6 @@
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod parse;
-mod span;
-pub(super) mod value;
 mod write;
 
 pub use parse::{parse_cell, parse_line, parse_metadata, parse_row};
@@ -116,33 +114,5 @@ impl<'a> Envelope<'a> {
     pub fn unix_micros(mut self, unix_micros: impl Into<Option<i64>>) -> Self {
         self.unix_micros = unix_micros.into();
         self
-    }
-}
-
-/// The error returned when a line is not a valid operation record.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{message}", .column.map(|column| format!("column {column}: ")).unwrap_or_default())]
-pub struct JsonError {
-    column: Option<usize>,
-    message: String,
-    is_in_cell: bool,
-}
-
-impl JsonError {
-    fn new(column: Option<usize>, message: String) -> Self {
-        JsonError { column, message, is_in_cell: false }
-    }
-
-    /// Returns whether the line is a valid JSON object, so that the error is about its keys or values.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_in_cell(&self) -> bool {
-        self.is_in_cell
-    }
-
-    /// Returns the 1-based byte position of the error within the line, if known.
-    #[must_use]
-    pub fn column(&self) -> Option<usize> {
-        self.column
     }
 }

@@ -2,11 +2,10 @@
 
 use std::str::FromStr;
 
-use super::span::{Entries, Label, Span};
-use super::value::{parse_value, read_cell};
-use super::{JsonError, JsonLine};
+use super::JsonLine;
 use crate::ids::{LogOffset, SeqId};
 use crate::ingest::record::{Encoding, Metadata};
+use crate::ingest::table::json::{Entries, JsonError, Label, Span, parse_value, read_cell};
 use crate::ingest::table::{Role, Row, RowReader, Value, read_metadata, takes_from_path};
 
 const EXPECTED_I64: &str = "an integer from -9223372036854775808 to 9223372036854775807";
@@ -55,7 +54,7 @@ pub fn parse_row(
     reader: &mut RowReader,
     defaults: &[(String, Value)],
 ) -> Result<Row, JsonError> {
-    Line::parse(line)?.read(reader, defaults).map_err(|error| JsonError { is_in_cell: true, ..error })
+    Line::parse(line)?.read(reader, defaults).map_err(JsonError::in_cell)
 }
 
 /// Parses a JSON object in the format of a line's `metadata` field. It returns exactly what

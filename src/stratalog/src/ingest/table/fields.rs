@@ -2,8 +2,8 @@
 #![allow(clippy::missing_errors_doc, reason = "each function fails for a value that its field cannot hold")]
 
 use super::entries::Entries;
+use super::json::parse_value;
 use super::value::{CellError, Value};
-use crate::ingest::json::value::parse_value;
 use crate::ingest::record::{Embedding, Encoding, Metadata, MetadataValue, Operation};
 
 /// Returns a string, or an integer in decimal.

@@ -5,14 +5,15 @@
 
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-pub(super) mod columns;
+mod columns;
 mod entries;
 mod fields;
+pub(super) mod json;
 mod row;
 mod survey;
 #[cfg(feature = "times")]
 mod time;
-pub(super) mod value;
+mod value;
 
 pub use columns::{Columns, Role, is_within, takes_from_path};
 pub use fields::{read_id, read_metadata, read_operation, read_text};

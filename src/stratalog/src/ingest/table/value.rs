@@ -75,7 +75,7 @@ impl fmt::Display for Value {
 }
 
 /// Shortens a text for an error.
-pub(in crate::ingest) fn excerpt(text: &str) -> String {
+pub(super) fn excerpt(text: &str) -> String {
     match text.char_indices().nth(MAX_EXCERPT_CHARS) {
         None => text.to_owned(),
         Some((end, _)) => format!("{}...", text.get(..end).unwrap_or_default()),

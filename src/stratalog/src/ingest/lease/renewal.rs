@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backend::{Backend, cursor_state};
 use super::holder::LEASE_CURSOR;
 use crate::StreamId;
 use crate::hub::Interrupt;
+use crate::ingest::backend::{Backend, cursor_state};
 use crate::pool::{Pool, Task};
 use crate::sync::{Instant, Mutex};
 

@@ -1,4 +1,9 @@
-//! [`Ingest`], which implements the ingest API once for every backend.
+//! [`Ingest`], which implements the ingest API once for every backend, and the handles that it returns.
+
+pub(crate) mod admin;
+mod collection;
+mod cursor;
+mod options;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,14 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, slice};
 
-use super::admin::IngestAdmin;
+use admin::IngestAdmin;
+pub use collection::{Collection, LogRecords};
+pub use cursor::CollectionCursor;
+pub use options::IngestOptions;
+
 use super::backend::{Backend, LocalBackend, RemoteLog, StatusCache};
-use super::feed::{Board, Feed, FeedOptions, Store, TypedStore};
-use super::holder::remove_lease;
+use super::board::Board;
+use super::lease::remove_lease;
 use super::notes::Note;
 use super::{
-    Collection, CollectionInfo, Consume, Consumer, IngestOptions, IngestStatus, LogRecord, OperationRecord,
-    Operations, PendingAppend, Producer, Subscriptions,
+    CollectionInfo, Consume, Consumer, IngestStatus, LogRecord, OperationRecord, Operations, PendingAppend,
+    Producer,
 };
 use crate::hub::{AnyLog, SharedHub};
 use crate::log::SnapshotReport;
@@ -22,9 +31,9 @@ use crate::log::stats::CompactReport;
 use crate::options::{DEFAULT_CALLBACK_THREADS, check_callback_threads};
 use crate::telemetry::event;
 use crate::{
-    Backlog, Batch, CollectionKey, CompactOptions, ConsumeError, Delivery, Error, Log, ProducerId,
-    PurgePoint, Resource, Result, Retention, SeqId, StreamId, StreamName, SubscribeOptions, Subscription,
-    SubscriptionId, SubscriptionStatus,
+    Backlog, Batch, CompactOptions, ConsumeError, Delivery, Error, Log, ProducerId, PurgePoint, Resource,
+    Result, Retention, SeqId, StreamId, StreamName, SubscribeOptions, Subscription, SubscriptionId,
+    SubscriptionStatus,
 };
 
 /// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
@@ -67,10 +76,10 @@ pub(super) struct Inner {
     pub(super) backend: Arc<dyn Backend>,
     source: Source,
     /// The default for subscriptions.
-    pub(super) delivery: Delivery,
+    delivery: Delivery,
     /// The async appends that need a thread to reach the backend's queue. A local log waits for them when it syncs.
     #[cfg(feature = "async")]
-    pub(super) async_appends: Arc<crate::log::in_order::InOrder>,
+    async_appends: Arc<crate::log::in_order::InOrder>,
 }
 
 /// The source of records for subscriptions.
@@ -115,7 +124,7 @@ impl Ingest {
         Ok(Ingest::assemble(hub, backend, Source::Remote(cache), Delivery::default()))
     }
 
-    pub(super) fn local(log: Log, delivery: Delivery) -> Result<Self> {
+    fn local(log: Log, delivery: Delivery) -> Result<Self> {
         let backend = Arc::new(LocalBackend::new(log.clone()));
         Ok(Ingest::assemble(log.hub()?, backend, Source::Local(log), delivery))
     }
@@ -178,76 +187,6 @@ impl Ingest {
         F: FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Send + 'static,
     {
         self.collection(collection).subscribe(options, consume)
-    }
-
-    /// Calls `consume` with the records of every collection, present and future, for as long as the returned
-    /// [`Subscriptions`] is alive.
-    ///
-    /// `options` must start from a [cursor](crate::Start::Cursor). Each collection gets a [subscription](Self::subscribe)
-    /// with those options, and so has its own order, cursor and retries. `consume` runs for up to
-    /// [`max_callback_threads`](crate::Options::max_callback_threads) collections at once. The hook
-    /// [`on_delete`](SubscribeOptions::on_delete) learns of each deletion, and a collection that is created again is consumed
-    /// again.
-    ///
-    /// On a durable local log, collections save their cursors together, and others receive their records meanwhile. A crash can
-    /// therefore repeat the last batches of more collections than there are threads.
-    ///
-    /// A new collection or [fork](Collection::fork) starts at its oldest record. If earlier records were purged, the consumer
-    /// logs a warning with their number. A collection stops if retention has purged past its cursor.
-    ///
-    /// If someone else moves the cursor of a collection, delivery continues from the new position, unless
-    /// [`advance_cursor`](SubscribeOptions::advance_cursor) is off. A rollback also wakes a collection that is idle.
-    ///
-    /// Once this has returned, the cursor holds back purges in every stream of the log, even in one that is created while
-    /// no consumer is running. **It does so until [`retire_cursor`](Self::retire_cursor) is called.**
-    ///
-    /// # Several processes
-    ///
-    /// Of the processes that call this with one cursor on a remote log, the one that holds the *lease* delivers. The others
-    /// [stand by](Subscriptions::is_standby). One of them takes over within a second after the holder has unsubscribed or
-    /// closed its handle, or once the holder has been silent for its [`lease_timeout`](SubscribeOptions::lease_timeout).
-    ///
-    /// The callbacks and hooks of two processes therefore overlap only if the holder is paused or cut off from the log for
-    /// that long while one of them is still running. Only the store can reject the late write of such a callback. The lease
-    /// does not cover a write that outlasts its callback, and a callback that hangs keeps the lease.
-    ///
-    /// # Errors
-    /// Returns [`Error::Invalid`] if `options` lacks a cursor or has an end or inline delivery, and
-    /// [`Error::SubscriptionConflict`] if another such call on this handle uses the cursor.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use stratalog::Start;
-    /// use stratalog::ingest::{Ingest, OperationRecord};
-    ///
-    /// let ingest = Ingest::ephemeral()?;
-    /// let indexer = ingest.subscribe_all(Start::cursor("indexer"), |collection, entries| {
-    ///     println!("indexing {} records of {collection}", entries.len());
-    ///     Ok(())
-    /// })?;
-    ///
-    /// let seq_id = ingest.submit_embedding("acme", &OperationRecord::add("invoice-1"))?;
-    /// indexer.wait_for("acme", seq_id, None)?;
-    /// # Ok::<(), stratalog::Error>(())
-    /// ```
-    pub fn subscribe_all<F>(&self, options: impl Into<SubscribeOptions>, consume: F) -> Result<Subscriptions>
-    where
-        F: Fn(&CollectionKey, &[LogRecord]) -> Result<(), ConsumeError> + Send + Sync + 'static,
-    {
-        Subscriptions::new(self.clone(), options.into(), Arc::new(consume))
-    }
-
-    /// Keeps the rows in `store` equal to the result of every collection's operations, for as long as the returned [`Feed`] is
-    /// alive. That type describes what the feed does, and [`Store`] has an example.
-    ///
-    /// `options` is a [`FeedOptions`], or just the name of the feed's cursor. Each store needs
-    /// [a name of its own](Feed#one-cursor-for-each-store). The cursor holds back purges until it is [retired](Self::retire_cursor).
-    ///
-    /// # Errors
-    /// Fails if an option is invalid, and with [`Error::SubscriptionConflict`] if another consumer on this handle uses the cursor.
-    pub fn feed(&self, store: impl Store, options: impl Into<FeedOptions>) -> Result<Feed> {
-        Feed::start(self, Box::new(TypedStore(store)), options.into())
     }
 
     /// Removes the cursor `name` from the log and from every collection, so that it no longer holds back any purge.
@@ -360,7 +299,7 @@ impl Ingest {
         self.0.backend.info().max_batch_bytes
     }
 
-    pub(super) fn deliver_on_commit(&self, collection: StreamId, pending: PendingAppend) -> PendingAppend {
+    fn deliver_on_commit(&self, collection: StreamId, pending: PendingAppend) -> PendingAppend {
         let ingest = self.clone();
         PendingAppend::new(async move {
             let appended = pending.await?;
@@ -415,7 +354,7 @@ impl Ingest {
         Ok(self.admin().last_batch(producer)?.map(|(sequence, _)| sequence))
     }
 
-    /// Lists the collections whose [backlog](super::CollectionCursor::backlog) is nonzero and at least
+    /// Lists the collections whose [backlog](CollectionCursor::backlog) is nonzero and at least
     /// `min_records`.
     pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         self.backend()?.backlogs(name, min_records)
@@ -507,13 +446,13 @@ impl Ingest {
 
     /// Returns the size of the async appends that have yet to reach the backend, or `None` if there is none.
     #[cfg(feature = "async")]
-    pub(super) fn async_append_bytes(&self) -> Result<Option<u64>> {
+    fn async_append_bytes(&self) -> Result<Option<u64>> {
         self.any_log().check_process()?;
         Ok(self.0.async_appends.bytes())
     }
 
     /// Blocks until earlier async appends have reached the backend, so that the next write cannot overtake them.
-    pub(super) fn await_async_appends(&self) -> Result<()> {
+    fn await_async_appends(&self) -> Result<()> {
         self.any_log().check_process()?;
         #[cfg(feature = "async")]
         self.0.async_appends.wait()?;
@@ -531,12 +470,12 @@ impl Ingest {
     }
 
     #[cfg(feature = "async")]
-    pub(super) fn pool(&self) -> &crate::pool::BlockingPool {
+    fn pool(&self) -> &crate::pool::BlockingPool {
         &self.0.async_appends.pool
     }
 
     /// Refreshes the status of a remote collection and keeps it cached until the returned guard is dropped.
-    pub(super) fn watch(&self, collection: StreamId) -> Result<Option<impl Sized>> {
+    fn watch(&self, collection: StreamId) -> Result<Option<impl Sized>> {
         let backend = self.backend()?;
         let Some(guard) = self.pin(collection) else { return Ok(None) };
         backend.watch(&[collection])?.into_iter().collect::<Result<()>>()?;
@@ -553,7 +492,7 @@ impl Ingest {
         }
     }
 
-    pub(super) fn encode<'a>(&self, records: &'a impl Operations) -> Result<Cow<'a, Batch>> {
+    fn encode<'a>(&self, records: &'a impl Operations) -> Result<Cow<'a, Batch>> {
         let batch = self.check_count(records.count()).and_then(|()| records.to_batch());
         // `Closed` takes precedence over errors in the batch.
         batch.or_else(|error| self.0.backend.check_open().and(Err(error)))
@@ -565,7 +504,7 @@ impl Ingest {
         if size > limit { Err(Error::BatchSize { size, limit }) } else { Ok(()) }
     }
 
-    pub(super) fn check_limits(&self, batch: &Batch) -> Result<()> {
+    fn check_limits(&self, batch: &Batch) -> Result<()> {
         self.check_count(batch.len())?;
         let size = batch.frame_bytes() as u64;
         let limit = self.max_batch_bytes();

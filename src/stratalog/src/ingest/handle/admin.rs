@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
-use super::backend::{
+use super::Ingest;
+use crate::ingest::backend::{
     Attributes, CollectionStart, CursorState, CursorUpdate, MIGRATED_SEQ_ID, Page, PageLimits, PageRequest,
     Peek, ReadFrom, Save, Saved, answer_all,
 };
-use super::holder::ObservedLease;
-use super::lag::{self, Lag};
-use super::{CollectionInfo, Ingest, OperationRecord, PendingAppend};
+use crate::ingest::lag::{self, Lag};
+use crate::ingest::lease::ObservedLease;
+use crate::ingest::{CollectionInfo, OperationRecord, PendingAppend};
 use crate::log::CommitObserver;
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::{Backlog, Cursor, Error, LogOffset, ProducerId, Record, Result, SeqId, StreamId, StreamName};
@@ -216,7 +217,7 @@ impl IngestAdmin<'_> {
         self.0.backend()?.lagging(cursor)
     }
 
-    /// See [`Backend::ages`](super::backend::Backend::ages).
+    /// See [`Backend::ages`](crate::ingest::backend::Backend::ages).
     pub fn ages(&self, records: &[(StreamId, LogOffset)]) -> Result<Vec<Duration>> {
         self.0.backend()?.ages(records)
     }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::LogRecord;
-use super::subscriptions::Lease;
+use crate::ingest::LogRecord;
+use crate::ingest::lease::Lease;
 use crate::{CollectionKey, ConsumeError, Result, SeqId, StreamId};
 
 /// Receives the records of every collection.
-pub(super) trait Sink: Send + Sync {
+pub(in crate::ingest) trait Sink: Send + Sync {
     /// Consumes a batch. `previous` is the position after the last batch, or else that of the cursor.
     fn consume(
         &self,

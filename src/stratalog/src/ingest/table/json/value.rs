@@ -25,7 +25,11 @@ pub(in crate::ingest) fn parse_value(text: &str) -> Result<Value, JsonError> {
 }
 
 /// Reads a cell for its role. In an object of metadata, the key `#type` is not a tag.
-pub(super) fn read_cell(cell: Span<'_>, role: Role, encoding: Option<Encoding>) -> Result<Value, JsonError> {
+pub(in crate::ingest) fn read_cell(
+    cell: Span<'_>,
+    role: Role,
+    encoding: Option<Encoding>,
+) -> Result<Value, JsonError> {
     match (role, encoding) {
         _ if cell.text == "null" => Ok(Value::MISSING),
         (Role::Embedding, Some(Encoding::Int32)) => {

@@ -17,7 +17,7 @@ const NON_FINITE_HINT: &str = "; write null for a missing value. NaN and infinit
 
 /// The field or metadata key that an error refers to.
 #[derive(Clone, Copy)]
-pub(super) enum Label<'a> {
+pub(in crate::ingest) enum Label<'a> {
     Field(&'a str),
     Key(&'a str),
 }
@@ -33,15 +33,15 @@ impl fmt::Display for Label<'_> {
 
 /// A slice of the input line. `text` always points into `line`, which lets errors compute their column.
 #[derive(Clone, Copy)]
-pub(super) struct Span<'a> {
+pub(in crate::ingest) struct Span<'a> {
     line: &'a str,
-    pub(super) text: &'a str,
+    pub(in crate::ingest) text: &'a str,
     name: Label<'a>,
 }
 
 impl<'a> Span<'a> {
     /// Creates a span that covers the whole line.
-    pub(super) fn line(line: &'a [u8]) -> Result<Self, JsonError> {
+    pub(in crate::ingest) fn line(line: &'a [u8]) -> Result<Self, JsonError> {
         let line = std::str::from_utf8(line).map_err(|error| {
             let offset = error.valid_up_to();
             let found = line.get(offset).copied().unwrap_or_default();
@@ -51,19 +51,19 @@ impl<'a> Span<'a> {
     }
 
     /// Creates a span that covers a whole text, without the whitespace around it.
-    pub(super) fn of(line: &'a str, name: &'a str) -> Self {
+    pub(in crate::ingest) fn of(line: &'a str, name: &'a str) -> Self {
         Span { line, text: line.trim_ascii(), name: Label::Field(name) }
     }
 
-    pub(super) fn subspan(self, text: &'a str) -> Self {
+    pub(in crate::ingest) fn subspan(self, text: &'a str) -> Self {
         Span { text, ..self }
     }
 
-    pub(super) fn with_name(self, name: Label<'a>) -> Self {
+    pub(in crate::ingest) fn with_name(self, name: Label<'a>) -> Self {
         Span { name, ..self }
     }
 
-    pub(super) fn object<T: Deserialize<'a>>(self) -> Result<T, JsonError> {
+    pub(in crate::ingest) fn object<T: Deserialize<'a>>(self) -> Result<T, JsonError> {
         // Serde would otherwise also accept a list of field values as a struct.
         if !self.text.trim_ascii_start().starts_with('{') {
             return Err(self.mismatch("an object"));
@@ -72,11 +72,11 @@ impl<'a> Span<'a> {
     }
 
     /// Fails unless the span is one JSON value, which its other methods assume.
-    pub(super) fn checked(self) -> Result<Self, JsonError> {
+    pub(in crate::ingest) fn checked(self) -> Result<Self, JsonError> {
         serde_json::from_str::<&RawValue>(self.text).map(|_| self).map_err(|error| self.syntax_error(&error))
     }
 
-    pub(super) fn integer<T: FromStr>(self, expected: &str) -> Result<T, JsonError> {
+    pub(in crate::ingest) fn integer<T: FromStr>(self, expected: &str) -> Result<T, JsonError> {
         self.text.parse().map_err(|_| self.mismatch(expected))
     }
 
@@ -104,7 +104,7 @@ impl<'a> Span<'a> {
 
     /// Returns an error whose message names its field.
     #[cold]
-    pub(super) fn fail(self, message: String) -> JsonError {
+    pub(in crate::ingest) fn fail(self, message: String) -> JsonError {
         JsonError::new(Some(self.start() + 1), message)
     }
 
@@ -181,7 +181,7 @@ impl<'de, F: FnMut(&'de RawValue) -> bool> Visitor<'de> for ElementVisitor<F> {
 }
 
 /// The entries of an object in input order, including any duplicate keys.
-pub(super) struct Entries<'a>(pub(super) Vec<(Cow<'a, str>, &'a RawValue)>);
+pub(in crate::ingest) struct Entries<'a>(pub(in crate::ingest) Vec<(Cow<'a, str>, &'a RawValue)>);
 
 /// A key, which is copied only if it has an escape.
 #[derive(Deserialize)]

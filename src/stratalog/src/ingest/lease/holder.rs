@@ -8,8 +8,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backend::{Backend, CursorState, CursorUpdate, PageLimits, PageRequest, answer_all, cursor_state};
 use crate::hub::{DEFAULT_LEASE_TIMEOUT, Incident, Interrupt, LEASE_TIMEOUTS};
+use crate::ingest::backend::{
+    Backend, CursorState, CursorUpdate, PageLimits, PageRequest, answer_all, cursor_state,
+};
 use crate::pool::{Pool, Task};
 use crate::sync::{Instant, Mutex};
 use crate::{Error, Result, StreamId, storage};
@@ -31,7 +33,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(10);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Removes what the processes of a retired cursor have left of its lease.
-pub(super) fn remove_lease(backend: &dyn Backend, name: &str) -> Result<()> {
+pub(in crate::ingest) fn remove_lease(backend: &dyn Backend, name: &str) -> Result<()> {
     LeaseHolder::remove(backend, name)?;
     let stream = StreamId::lease_of(name);
     if backend.attributes(stream)?.contains_key(TIMEOUT_KEY) {
@@ -125,8 +127,8 @@ pub struct ObservedLease {
 }
 
 impl ObservedLease {
-    /// Implements [`IngestAdmin::leases`](super::admin::IngestAdmin::leases).
-    pub(super) fn list(backend: &dyn Backend, cursors: &[&str]) -> Result<Vec<Option<Self>>> {
+    /// Implements [`IngestAdmin::leases`](crate::ingest::handle::admin::IngestAdmin::leases).
+    pub(in crate::ingest) fn list(backend: &dyn Backend, cursors: &[&str]) -> Result<Vec<Option<Self>>> {
         let request = |cursor: &&str| PageRequest {
             cursor: Some(LEASE_CURSOR.to_owned()),
             ..PageRequest::status(StreamId::lease_of(cursor))
@@ -188,7 +190,7 @@ pub(super) fn read_timeout(backend: &dyn Backend, stream: StreamId) -> Result<Du
 /// Describes this process while it holds a lease, and names the holder while it stands by.
 ///
 /// It has a task of its own, so that no renewal waits for its requests.
-pub(super) struct Announcer {
+pub(in crate::ingest) struct Announcer {
     backend: Arc<dyn Backend>,
     cursor: String,
     state: Mutex<State>,
@@ -213,7 +215,7 @@ impl Announcer {
     /// Starts the task, which runs until [`stop`](Self::stop) is called.
     ///
     /// `count_stopped` returns the number of stopped collections, or `None` while this process stands by.
-    pub(super) fn start(
+    pub(in crate::ingest) fn start(
         self: &Arc<Self>,
         pool: &Pool,
         count_stopped: impl Fn() -> Option<u64> + Send + Sync + 'static,
@@ -250,7 +252,7 @@ impl Announcer {
     }
 
     /// Returns the message for a process that has just taken the lease, or has begun to stand by.
-    pub(super) fn announce_change(&self, is_held: bool) -> String {
+    pub(in crate::ingest) fn announce_change(&self, is_held: bool) -> String {
         if is_held {
             self.task.notify();
             return format!("has taken the lease of cursor {:?}, and now delivers its records", self.cursor);

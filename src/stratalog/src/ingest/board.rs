@@ -2,17 +2,17 @@
 //!
 //! Any client of the log can write those, so an entry that is malformed is ignored.
 
-use crate::ingest::backend::Backend;
+use super::backend::Backend;
 use crate::{LogOffset, Result, StreamId};
 
-/// The attribute that has the text of the holder's [label](super::label).
+/// The attribute that has the text of the label of the holder's store.
 const LABEL_KEY: &str = "label";
 /// The start of the key of each [`LateWrite`]. Its collection, its log offset and a random number follow, separated by spaces.
 const LATE_PREFIX: &str = "late ";
 
 /// The board of one cursor.
 #[derive(Clone, Copy)]
-pub(in crate::ingest) struct Board<'a> {
+pub(super) struct Board<'a> {
     backend: &'a dyn Backend,
     stream: StreamId,
 }
@@ -33,7 +33,7 @@ pub(super) struct LateWrite {
 }
 
 impl<'a> Board<'a> {
-    pub(in crate::ingest) fn new(backend: &'a dyn Backend, cursor: &str) -> Self {
+    pub(super) fn new(backend: &'a dyn Backend, cursor: &str) -> Self {
         Board { backend, stream: StreamId::lease_of(&format!("{cursor}/feed")) }
     }
 
@@ -59,7 +59,7 @@ impl<'a> Board<'a> {
     }
 
     /// Removes everything, for a cursor that has been retired.
-    pub(in crate::ingest) fn clear(self) -> Result<()> {
+    pub(super) fn clear(self) -> Result<()> {
         let mut keys = self.backend.attributes(self.stream)?.into_keys();
         keys.try_for_each(|key| self.backend.set_attribute(self.stream, &key, None))
     }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::backend::{CursorState, PageRequest, Peek, read_status};
-use super::{Collection, CollectionStatus, LogRecords};
+use super::{Collection, LogRecords};
 use crate::hub::Interrupt;
+use crate::ingest::CollectionStatus;
+use crate::ingest::backend::{CursorState, PageRequest, Peek, read_status};
 use crate::log::cancellation::Cancellation;
 use crate::log::metadata::claims::{ClaimedCursor, HoldSlot};
 use crate::sync::{Instant, thread};
@@ -13,6 +14,14 @@ use crate::{Cursor, Error, Result, SeqId};
 /// The interval at which a wait looks at the cursor doubles within these limits.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Collection {
+    /// Returns a handle to the cursor `name`, which stores a consumer's position. This does no I/O.
+    #[must_use]
+    pub fn cursor(&self, name: impl Into<String>) -> CollectionCursor {
+        CollectionCursor { collection: self.clone(), name: name.into(), hold: HoldSlot::default() }
+    }
+}
 
 /// A handle to a named cursor, created by [`Collection::cursor`]. See [`Collection`] for an example.
 ///
@@ -28,10 +37,6 @@ pub struct CollectionCursor {
 
 #[allow(clippy::missing_errors_doc, reason = "common errors are documented on `Ingest`")]
 impl CollectionCursor {
-    pub(super) fn new(collection: Collection, name: String) -> Self {
-        CollectionCursor { collection, name, hold: HoldSlot::default() }
-    }
-
     /// Returns the cursor's position, or `None` if it does not exist.
     pub fn get(&self) -> Result<Option<Cursor>> {
         Ok(crate::ingest::backend::cursor_state(
@@ -169,7 +174,7 @@ impl CollectionCursor {
     }
 
     /// Like [`wait_for`](Self::wait_for), but returns `false` once `condition` no longer holds.
-    pub(super) fn wait_while(
+    pub(in crate::ingest) fn wait_while(
         &self,
         seq_id: SeqId,
         deadline: Option<Instant>,
@@ -216,7 +221,7 @@ impl CollectionCursor {
 
     /// Returns the collection's status and the cursor's state, for a thread that waits for `awaited` until `deadline`. Fails
     /// unless `position` is in the log.
-    pub(super) fn look_up(
+    pub(in crate::ingest) fn look_up(
         &self,
         position: SeqId,
         awaited: SeqId,

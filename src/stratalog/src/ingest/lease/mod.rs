@@ -7,13 +7,19 @@
 //! A standby takes the lease if it is free, or has kept one generation for the holder's timeout. Each process measures time
 //! on its own monotonic clock, so the clocks need not agree.
 
+mod holder;
+mod renewal;
+
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use holder::remove_lease;
+use holder::{Announcer, LEASE_CURSOR, TIMEOUT_KEY, read_timeout};
+pub use holder::{LeaseHolder, ObservedLease};
+use renewal::RenewalTimer;
+
 use crate::hub::{DEFAULT_LEASE_TIMEOUT, Interrupt, LEASE_TIMEOUTS, LeaseState};
 use crate::ingest::backend::{Backend, CursorState, CursorUpdate, cursor_state};
-use crate::ingest::holder::{Announcer, LEASE_CURSOR, TIMEOUT_KEY, read_timeout};
-use crate::ingest::renewal::RenewalTimer;
 use crate::log::cancellation::Cancellation;
 use crate::log::deferred::in_waker;
 use crate::pool::{Pool, Task};
@@ -27,7 +33,7 @@ const RENEWALS_PER_TIMEOUT: u32 = 5;
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One process's view of a lease.
-pub(in crate::ingest) struct Lease {
+pub(super) struct Lease {
     backend: Arc<dyn Backend>,
     stream: StreamId,
     timeout: Duration,
@@ -44,9 +50,16 @@ enum State {
     Held(Grant),
 }
 
+/// The reason why this process may deliver.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tenure {
+    OnlyWriter,
+    Leased(Term),
+}
+
 /// A period in which a process holds the lease, so that no other one can. Renewals do not start another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::ingest) struct Term {
+pub(super) struct Term {
     first_generation: u64,
     start: Instant,
 }
@@ -84,7 +97,7 @@ impl Lease {
     }
 
     /// Returns the current term if this process holds the lease, even if that has expired.
-    pub(in crate::ingest) fn term(&self) -> Option<Term> {
+    pub(super) fn term(&self) -> Option<Term> {
         self.grant().map(|grant| grant.term)
     }
 
@@ -92,7 +105,7 @@ impl Lease {
     ///
     /// The last tenth of the timeout is left to a callback that has just started. A wider margin would leave a slow link
     /// less time to deliver.
-    pub(in crate::ingest) fn state_of(&self, term: Term) -> LeaseState {
+    pub(super) fn state_of(&self, term: Term) -> LeaseState {
         match self.grant().filter(|grant| grant.term == term) {
             Some(grant) if grant.renewed_at.elapsed() < grant.timeout * 9 / 10 => LeaseState::Valid,
             Some(_) => LeaseState::Expired,
@@ -249,7 +262,7 @@ impl Lease {
     }
 
     /// Stops taking and renewing the lease, without waiting.
-    pub(in crate::ingest) fn stop_contending(&self) {
+    pub(super) fn stop_contending(&self) {
         self.task.stop();
     }
 

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future;
 use std::ops::{Bound, Range, RangeBounds};
 
-use super::backend::{AppendOptions, Backend, ConditionSupport, ReadFrom};
-use super::record::{decode_located, decode_prefix, take_decoded};
-use super::{CollectionCursor, CollectionStatus, Ingest, LogRecord, Operations, PendingAppend, condition};
+use super::Ingest;
+use crate::ingest::backend::{AppendOptions, Backend, ConditionSupport, ReadFrom};
+use crate::ingest::record::{decode_located, decode_prefix, take_decoded};
+use crate::ingest::{CollectionStatus, LogRecord, Operations, PendingAppend, condition};
 use crate::log::metadata::attributes::{check_attribute, check_stream_name};
 use crate::log::read::reader::bounds;
 use crate::log::write::staging::check_sequence;
@@ -73,7 +74,7 @@ impl Collection {
     /// Atomically appends a batch, and blocks until it is committed. An empty batch writes nothing.
     ///
     /// # Errors
-    /// Returns the errors of [`submit_embeddings`](super::Producer::submit_embeddings), and those of the batch's
+    /// Returns the errors of [`submit_embeddings`](crate::ingest::Producer::submit_embeddings), and those of the batch's
     /// [`producer`](Batch::producer), [`condition`](Batch::condition) and [`fail_if_full`](Batch::fail_if_full).
     ///
     /// # Examples
@@ -331,7 +332,7 @@ impl Collection {
     /// cannot be decoded.
     ///
     /// # Errors
-    /// See [`Consumer::subscribe`](super::Consumer::subscribe).
+    /// See [`Consumer::subscribe`](crate::ingest::Consumer::subscribe).
     pub fn subscribe<F>(&self, options: impl Into<SubscribeOptions>, consume: F) -> Result<Subscription>
     where
         F: FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Send + 'static,
@@ -346,7 +347,7 @@ impl Collection {
     }
 
     /// Subscribes to a collection whose status the backend is already keeping up to date.
-    pub(super) fn subscribe_watched<F>(
+    pub(in crate::ingest) fn subscribe_watched<F>(
         &self,
         options: &SubscribeOptions,
         mut consume: F,
@@ -392,12 +393,6 @@ impl Collection {
         self.name.check()?;
         let _guard = self.ingest.watch(self.id).map_err(|error| error.named(&self.name))?;
         Pull::new(self.ingest.0.hub.clone(), &self.name, &options.into(), take_decoded)
-    }
-
-    /// Returns a handle to the cursor `name`, which stores a consumer's position. This does no I/O.
-    #[must_use]
-    pub fn cursor(&self, name: impl Into<String>) -> CollectionCursor {
-        CollectionCursor::new(self.clone(), name.into())
     }
 
     /// Returns the positions of the collection's cursors.
@@ -562,7 +557,7 @@ impl Collection {
     /// afterwards. If it has had no record, only those that lose a cursor stop.
     ///
     /// The collection keeps each [cursor](Self::cursors), which passes the deletion only through the hook
-    /// [`on_delete`](SubscribeOptions::on_delete) or a call to [`skip_deletion`](CollectionCursor::skip_deletion).
+    /// [`on_delete`](SubscribeOptions::on_delete) or a call to [`skip_deletion`](super::CollectionCursor::skip_deletion).
     ///
     /// # Errors
     /// Returns [`Invalid`](Error::Invalid) if a Chroma cluster writes to the collection through the
