@@ -60,7 +60,7 @@ pub(super) fn links(file: &File) -> io::Result<u32> {
     check(unsafe {
         GetFileInformationByHandleEx(file.as_raw_handle(), FileStandardInfo, (&raw mut info).cast(), size)
     })?;
-    Ok(if info.DeletePending { 0 } else { info.NumberOfLinks })
+    Ok(if info.DeletePending != 0 { 0 } else { info.NumberOfLinks })
 }
 
 /// The serial number of a volume, and the two halves of a file's index in it.
