@@ -48,7 +48,6 @@ struct Cli {
 }
 
 /// Runs the command given by the arguments of this process.
-#[must_use]
 pub fn run() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,

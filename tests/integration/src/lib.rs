@@ -1,5 +1,11 @@
 //! Doctests for the Markdown documentation. The integration tests start at `main.rs`.
 
+// Cargo.toml says why this crate has these dependencies, which Cargo would otherwise report as unused.
+#[cfg(target_os = "linux")]
+use metrics_exporter_prometheus as _;
+use pulldown_cmark as _;
+use stratalog as _;
+
 /// Runs the Rust code in the README and the guides.
 #[cfg(doctest)]
 mod guides {

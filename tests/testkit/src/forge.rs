@@ -249,7 +249,7 @@ pub fn seal_frame(bytes: &mut [u8], salt: u32, position: u64) {
     let header = body(frame, 0);
     let count = u32_at(frame, 8) as usize;
     let (header, mut rest) = frame.split_at_mut(header);
-    for entry in header[FRAME_HEADER..].chunks_exact_mut(8).take(count) {
+    for entry in header[FRAME_HEADER..].as_chunks_mut::<8>().0.iter_mut().take(count) {
         let len = (u32_at(entry, 0) as usize).next_multiple_of(8).min(rest.len());
         let (record, after) = std::mem::take(&mut rest).split_at_mut(len);
         entry[4..].copy_from_slice(&crc32fast::hash(record).to_le_bytes());

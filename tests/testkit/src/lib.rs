@@ -32,6 +32,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+// Cargo.toml says why this crate depends on anyhow, which Cargo would otherwise report as unused.
+use anyhow as _;
 use stratalog::internal::{self, AppendOptions};
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{

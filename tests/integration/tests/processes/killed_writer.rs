@@ -34,7 +34,7 @@ fn checked_count(log: &Log) -> u64 {
 /// Prints the number of each acknowledged record of stream 1. Stream 2 provides garbage to compact.
 fn write_until_killed(directory: &Path, round: u64) {
     let log = options(round).open(directory).unwrap();
-    for n in checked_count(&log) + 1.. {
+    for n in checked_count(&log) + 1..=u64::MAX {
         log.stream(stream(1)).append([payload(n, 500)]).unwrap();
         println!("\nack {n}");
         let garbage = fill(&log, stream(2), 4);

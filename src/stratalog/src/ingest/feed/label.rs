@@ -71,7 +71,8 @@ impl Writer {
         let found = self.read_label()?;
         if !found.as_ref().is_some_and(|text| text.starts_with(&start_of_label(&self.cursor))) {
             found.as_ref().map_or(Ok(()), |text| self.check_unclaimed(text))?;
-            *self.label.first.lock() = Some(self.write_label()?).filter(|_| found.is_none());
+            let written = self.write_label()?;
+            *self.label.first.lock() = found.is_none().then_some(written);
             // Without a transaction, the feed of another cursor may be doing the same. A comparison sees whose label has stayed.
             self.wants_comparison.store(true, Ordering::SeqCst);
         }
