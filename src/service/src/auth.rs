@@ -15,7 +15,7 @@ use tonic::Status;
 use tracing::{error, info, warn};
 
 use crate::config::{Config, ConfigError, Tls};
-use crate::server::tls::Acceptor;
+use crate::tls::Acceptor;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_hours(24);

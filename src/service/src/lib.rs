@@ -47,6 +47,9 @@ mod server;
 mod state;
 mod telemetry;
 mod throttle;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+mod tls;
+mod transport;
 
 pub use auth::Credentials;
 pub use cluster::markers::COMPACTION_CURSOR;

@@ -5,8 +5,8 @@ use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
-use super::connection::Transport;
 use crate::config::{ConfigError, Tls};
+use crate::transport::Transport;
 
 #[derive(Clone)]
 pub(crate) enum Acceptor {}
@@ -20,7 +20,7 @@ impl Acceptor {
         match *self {}
     }
 
-    pub(super) async fn accept(&self, _: TcpStream) -> io::Result<Box<dyn Transport>> {
+    pub(crate) async fn accept(&self, _: TcpStream) -> io::Result<Box<dyn Transport>> {
         match *self {}
     }
 }

@@ -17,8 +17,8 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 use x509_cert::ext::pkix::BasicConstraints;
 
-use super::connection::Transport;
 use crate::config::{ConfigError, Tls};
+use crate::transport::Transport;
 
 const NOT_A_CA_ADVICE: &str =
     "create it again, passing `-addext basicConstraints=critical,CA:FALSE` to `openssl req`";
@@ -75,7 +75,7 @@ impl Acceptor {
         self.expiry
     }
 
-    pub(super) async fn accept(&self, mut stream: TcpStream) -> io::Result<Box<dyn Transport>> {
+    pub(crate) async fn accept(&self, mut stream: TcpStream) -> io::Result<Box<dyn Transport>> {
         // HTTP/2's preface starts with "PRI". Such a client would take a TLS alert for an outage, and retry.
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first == *b"P" {
