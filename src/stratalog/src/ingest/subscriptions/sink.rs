@@ -21,10 +21,16 @@ pub(in crate::ingest) trait Sink: Send + Sync {
         false
     }
 
-    /// Returns whether a new subscription has to start with the deletion hook, even if no deletion is waiting or the
-    /// collection does not exist. The hook can then stop it. Must not block.
-    fn doubts(&self, _id: StreamId) -> bool {
+    /// Returns whether a new subscription has to start with a [`repair`](Self::repair), even if the collection does not exist.
+    /// If a deletion is waiting, it starts with the deletion hook instead. Must not block.
+    fn needs_repair(&self, _id: StreamId) -> bool {
         false
+    }
+
+    /// Makes what the sink has of a collection agree with the log. This has the order, the retries and the lease of a batch, and
+    /// can stop the collection as a batch can.
+    fn repair(&self, _key: &CollectionKey) -> Result<(), ConsumeError> {
+        Ok(())
     }
 
     /// Receives the lease of a remote log, before any batch.
