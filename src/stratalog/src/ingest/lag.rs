@@ -65,7 +65,7 @@ impl<'a> Lag<'a> {
     }
 }
 
-/// Implements [`IngestAdmin::lags`](super::admin::IngestAdmin::lags).
+/// Implements [`IngestAdmin::lags`](super::handle::admin::IngestAdmin::lags).
 pub(super) fn list<'a>(
     backend: &dyn Backend,
     cursors: &'a [Cursor],
@@ -101,7 +101,7 @@ pub(super) fn log_wide_names(cursors: &[Cursor]) -> HashSet<&str> {
     cursors.iter().filter(|cursor| cursor.stream == StreamId::ALL).map(|cursor| &*cursor.name).collect()
 }
 
-/// Implements [`IngestAdmin::waiting_deletions`](super::admin::IngestAdmin::waiting_deletions).
+/// Implements [`IngestAdmin::waiting_deletions`](super::handle::admin::IngestAdmin::waiting_deletions).
 pub(super) fn waiting_deletions<'a>(
     backend: &dyn Backend,
     cursors: impl Iterator<Item = &'a Cursor> + Clone,

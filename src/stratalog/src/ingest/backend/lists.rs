@@ -7,7 +7,7 @@ use crate::{Error, Record, Result, SeqId, StreamId};
 /// The maximum number of entries in a list of reads or saves.
 pub const MAX_LIST_LEN: usize = 128;
 
-/// What to read from one collection. See [`Backend::read_many`](super::Backend::read_many).
+/// What to read from one collection. See [`Backend::read_many`].
 #[derive(Debug, Clone)]
 pub struct PageRequest {
     /// The collection.

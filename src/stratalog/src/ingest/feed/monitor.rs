@@ -19,7 +19,7 @@ use crate::{Error, Result, StreamId};
 
 /// How often to look whether a comparison is due or the delivery has ended. That needs no I/O.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often to read the [board](super::board).
+/// How often to read the [board](crate::ingest::board).
 const BOARD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a feed's handle shares with its background task.

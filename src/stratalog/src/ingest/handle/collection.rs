@@ -19,7 +19,7 @@ use crate::{
 
 /// A handle to one collection of an [`Ingest`], created by [`Ingest::collection`].
 ///
-/// This is the counterpart of a [`Stream`](crate::Stream) for operation records, on any backend. It keeps the
+/// This is the counterpart of a [`Stream`] for operation records, on any backend. It keeps the
 /// backend open, and stores its [name](crate::Stream#names) with the first write. Methods list only the
 /// errors that are not [common to all](Ingest#errors).
 ///
