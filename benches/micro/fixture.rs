@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use criterion::Bencher;
-use stratalog::{Batch, Durability, Log, Options};
+use stratalog::{Batch, Durability, Log, Maintenance, Options};
 use stratalog_bench::Machine;
 pub(crate) use stratalog_bench::log::stream;
 use tempfile::TempDir;
@@ -54,6 +54,12 @@ pub(crate) fn buffered() -> Options {
     Options::new().durability(Durability::Buffered(None))
 }
 
+/// Returns the options of a buffered log that does nothing in the background. Its threads would otherwise merge and compact
+/// segments about a second after a write, and so compete with a benchmark or do its work for it.
+pub(crate) fn quiet() -> Options {
+    buffered().maintenance(Maintenance::Caller)
+}
+
 pub(crate) fn batch(records: u64, record_bytes: usize) -> Batch {
     let mut record = vec![0; record_bytes];
     fastrand::Rng::with_seed(1).fill(&mut record);
@@ -94,12 +100,18 @@ impl TempLog {
         log
     }
 
-    /// Creates a checkpointed log of about `mib` MiB, with at least one batch in each stream.
+    /// Creates a [`quiet`], checkpointed log of about `mib` MiB, with at least one batch in each stream.
     pub(crate) fn with_size(mib: u64, batch: &Batch, streams: u64) -> Self {
-        let log = Self::new(&buffered());
+        let log = Self::new(&quiet());
         log.fill(batch, (scaled(mib << 20, 0) / batch.frame_bytes() as u64).max(streams), streams);
-        log.checkpoint().unwrap();
+        log.settle();
         log
+    }
+
+    /// Does the work that a [`quiet`] log has left undone, and writes a checkpoint.
+    pub(crate) fn settle(&self) {
+        self.run_maintenance().unwrap();
+        self.checkpoint().unwrap();
     }
 
     /// Appends `batch` `count` times, cycling through `streams` streams.

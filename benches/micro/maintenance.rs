@@ -10,7 +10,9 @@ use criterion::{Criterion, SamplingMode, Throughput};
 use stratalog::{CompactOptions, LogOffset, Options, Retention, SeqId};
 use tempfile::TempDir;
 
-use crate::fixture::{TempLog, batch, buffered, iter_timed, log_sizes, scaled, stream, temp_dir, time};
+use crate::fixture::{
+    TempLog, batch, buffered, iter_timed, log_sizes, quiet, scaled, stream, temp_dir, time,
+};
 
 const SEGMENT_BYTES: u64 = 4 << 20;
 
@@ -38,14 +40,10 @@ fn open(c: &mut Criterion) {
         }
         for bytes in [256, 2048] {
             let log = LazyCell::new(|| {
-                // A process that crashes under load has had no idle period in which to sync.
-                let options = buffered();
                 let batch = batch(1, bytes);
-                let log = TempLog::with_size(mib, &batch, 100).reopen(&options);
-                // Leave 30 MiB after the checkpoint for recovery to scan.
+                let log = TempLog::with_size(mib, &batch, 100).reopen(&quiet());
+                // Leave 30 MiB after the checkpoint for recovery to scan. Maintenance could move the checkpoint.
                 log.fill(&batch, scaled(30 << 20, 64 << 10) / batch.frame_bytes() as u64, 100);
-                // Let background work finish before the files are copied.
-                thread::sleep(Duration::from_millis(scaled(500, 10)));
                 log
             });
             group.bench_function(format!("crashed/{mib}MiB/{bytes}B"), |b| {
@@ -78,9 +76,8 @@ fn crash_image(dir: &Path) -> TempDir {
         let to = image.path().join(name);
         if old_segments.contains(&name) {
             fs::hard_link(from, to).unwrap();
-        } else if let Err(error) = fs::copy(from, to) {
-            // The log may rename a temporary file at any time.
-            assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+        } else {
+            fs::copy(from, to).unwrap();
         }
     }
     image
@@ -102,11 +99,12 @@ fn purge(c: &mut Criterion) {
     let mut group = c.benchmark_group("purge");
     group.sampling_mode(SamplingMode::Flat).sample_size(10);
     let batch = batch(100, 2048);
-    let log = LazyCell::new(|| TempLog::warm(&buffered().segment_bytes(SEGMENT_BYTES)));
+    let log = LazyCell::new(|| TempLog::warm(&quiet().segment_bytes(SEGMENT_BYTES)));
     for segments in [1, 10] {
         group.bench_function(format!("segments={segments}"), |b| {
             iter_timed(b, || {
                 log.fill(&batch, scaled(segments * SEGMENT_BYTES, 0) / batch.frame_bytes() as u64 + 1, 1);
+                log.settle();
                 time(|| {
                     log.stream(stream(0)).purge(log.committed()).and_then(|_| log.run_maintenance()).unwrap()
                 })

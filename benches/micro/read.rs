@@ -6,7 +6,7 @@ use std::hint::black_box;
 use criterion::{Criterion, Throughput};
 use stratalog::{LogOffset, ReadMode, Reader, SeqId};
 
-use crate::fixture::{RECORD_SIZES, TempLog, batch, buffered, log_sizes, scaled, stream};
+use crate::fixture::{RECORD_SIZES, TempLog, batch, log_sizes, quiet, scaled, stream};
 
 pub(crate) fn benches(c: &mut Criterion) {
     sequential(c);
@@ -29,9 +29,10 @@ fn sequential(c: &mut Criterion) {
         for (records, bytes) in RECORD_SIZES.into_iter().flat_map(|bytes| [(1, bytes), (100, bytes)]) {
             let batches = scaled((64 << 20) / (records * bytes as u64), 1);
             let log = LazyCell::new(|| {
-                let log = TempLog::new(&buffered());
+                let log = TempLog::new(&quiet());
                 log.fill(&batch(records, bytes), batches, 16);
-                log.reopen(&buffered().read_mode(mode))
+                log.settle();
+                log.reopen(&quiet().read_mode(mode))
             });
             group.throughput(Throughput::Elements(batches * records));
             group.bench_function(format!("{name}/{records}x{bytes}B"), |b| {
@@ -50,10 +51,10 @@ fn single_stream(c: &mut Criterion) {
         let source = stream(streams / 2);
         let fork = stream(streams);
         let log = LazyCell::new(|| {
-            let log = TempLog::new(&buffered());
+            let log = TempLog::new(&quiet());
             log.fill(&batch(1, 256), streams * RECORDS, streams);
             log.stream(source).fork(fork, LogOffset(1)).unwrap();
-            log.checkpoint().unwrap();
+            log.settle();
             log
         });
         group.throughput(Throughput::Elements(RECORDS));
