@@ -392,11 +392,12 @@ fn check_syntax(file: &Path) -> Result<(), ConfigError> {
     text.parse::<toml::Table>().map(drop).map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
         let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-        ConfigError(format!(
-            "{}, line {line}: invalid TOML: {}",
-            file.display(),
-            error.message().replace('\n', "; ")
-        ))
+        let problem = match error.message() {
+            // This message quotes the digits.
+            message if message.starts_with("invalid type: integer") => "the integer is too large".to_owned(),
+            message => message.replace('\n', "; "),
+        };
+        ConfigError(format!("{}, line {line}: invalid TOML: {problem}", file.display()))
     })
 }
 

@@ -120,6 +120,7 @@ fn configuration_errors_omit_values() {
     for (config, location) in [
         ("\nbackend = \"postgres://log:hunter2@db/log", "line 2"),
         ("backend = postgres://log:hunter2@db/log", "line 1"),
+        ("token = 123456789012345678901234567890", "line 1: invalid TOML: the integer is too large"),
         ("token = 'hunter2'", "token"),
         ("token_file = 'hunter2'", "token_file"),
         ("tls = 'hunter2'", "tls"),
