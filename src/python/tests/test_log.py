@@ -86,7 +86,7 @@ def test_close_logs_continues_after_failure() -> None:
             raise OSError
 
     with Log.ephemeral() as log:
-        stratalog.base.close_logs([FailingLog(), log._log])  # type: ignore[list-item]
+        stratalog._exit.close_logs([FailingLog(), log._log])  # type: ignore[list-item]
         assert log._log.is_closed()
 
 

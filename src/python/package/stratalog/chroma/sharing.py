@@ -40,7 +40,7 @@ from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import numpy as np
 
-from .. import __version__, base
+from .. import __version__, _exit, base
 from ..errors import ClosedError, ConflictError, Error, LockedError, RetryError, TakenOverError
 from .adapter import Adapter
 from .store.dead_letters import RejectedError
@@ -585,7 +585,7 @@ def _notice_fork() -> None:
     if _pid != (pid := os.getpid()):
         with _forks[pid]:
             if _pid != pid:
-                base._after_fork()
+                _exit._after_fork()
                 drop_inherited_locks()
                 for inherited in list(_SOCKETS):
                     inherited.close()

@@ -15,7 +15,8 @@ from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
 
 from ... import _native
-from ...base import close_at_exit, logger
+from ..._exit import close_at_exit
+from ...base import logger
 from ...errors import Error
 from .directory import storage_paths, write_guard
 
