@@ -121,6 +121,9 @@ class _BlockVectors:
         self.texts: list[str] = []
         """The texts whose vectors the block has received."""
 
+    def note_read(self, id: str) -> None:
+        self._process.label.reader.accepted_id = id
+
     def check(self, changes: Changes) -> None:
         label = self._process.label
         # A revoked permission must not wait for a model that is down. Without a label, the vectors may be the producers'.
@@ -165,6 +168,8 @@ class _EmbeddingCollection:
 
     def read(self, ids: list[str], /) -> Iterable[Row]:
         rows = list(self._stored.read(ids))
+        if ids:
+            self._vectors.note_read(ids[0])
         self._known |= dict.fromkeys(ids) | {row.id: row for row in rows if isinstance(row, Row)}
         return rows
 

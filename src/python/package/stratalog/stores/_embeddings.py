@@ -52,6 +52,7 @@ class WithEmbeddings:
             positions=lambda: store.positions(),
             find_ids=lambda collection: [],
             compares_lengths=False,
+            may_refuse_ids=True,
         )
         self._embedder = Embedder(table, embed, split, positive_integer("dimensions", dimensions))
 

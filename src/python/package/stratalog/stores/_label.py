@@ -25,7 +25,8 @@ import numpy as np
 from ..errors import InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
 from ._arguments import Vector
-from ._chunks import chunk_id, chunk_number, head_id, is_head
+from ._chunks import ID, chunk_id, chunk_number, head_id, is_head
+from ._label_reader import LabelReader, UnclearError, read_row
 from ._model_calls import PATIENCE_SECONDS
 from ._protocol import LABEL, Store, StoredCollection, finish
 
@@ -54,6 +55,8 @@ class Table(NamedTuple):
     """Returns IDs that some rows or documents of a collection may have."""
     compares_lengths: bool
     """Whether the length of a vector is known to matter. Otherwise the database may have normalized it."""
+    may_refuse_ids: bool
+    """Whether a read can fail because of its IDs, as in a store of the user's."""
 
 
 class Sample(NamedTuple):
@@ -72,6 +75,7 @@ class Label:
         self._table = table
         self._embed = embed
         self._is_split = is_split
+        self.reader = LabelReader(table.open, may_refuse_ids=table.may_refuse_ids)
         self.store_lock = threading.Lock()
         """Held while a thread has the label's collection open, or looks for a document."""
         self._sample: Sample | Exception | None = None
@@ -86,7 +90,11 @@ class Label:
     @property
     def is_known(self) -> bool:
         """Whether the table has a label, or has been accepted without one."""
-        return self._is_accepted or (isinstance(self._sample, Sample) and self._sample.is_label)
+        return self._is_accepted or self._has_label
+
+    @property
+    def _has_label(self) -> bool:
+        return isinstance(sample := self._sample, Sample) and sample.is_label
 
     @property
     def is_empty(self) -> bool:
@@ -102,12 +110,15 @@ class Label:
                 return
             self._read_at = time.monotonic()
             try:
-                with self._table.open(LABEL) as stored:
-                    row = _read_row(stored)
-            except Exception:  # noqa: BLE001 - A store of the user's may refuse the row's ID. Its documents then decide.
-                if self.is_known:
-                    return
-                row = None
+                row = self.reader.read()
+            except UnclearError as error:
+                if not self.is_known:
+                    self._sample = self._sample_a_document() or error
+                return
+            except Exception as error:  # noqa: BLE001 - The next check raises it.
+                if not self._has_label:
+                    self._sample, self._is_accepted = error, False
+                return
             if row is not None:
                 self._sample, self._is_accepted = _decode(row), False
             elif not self._is_accepted:
@@ -124,6 +135,9 @@ class Label:
 
     def find_other_model(self, *, is_feed: bool) -> str | None:
         """Compare the table with the model. A search may embed its queries for the producers' vectors."""
+        # Only a feed learns which IDs a store accepts, so a search would wait for ever.
+        if not is_feed and isinstance(self._sample, UnclearError):
+            return None
         sample = self._known_sample()
         if is_feed and (refusal := self.find_other_layout()):
             return refusal
@@ -158,7 +172,7 @@ class Label:
                     # Only the feed can give the label a position.
                     if (position := stored.position()) is None:
                         return
-                    if (found := _read_row(stored)) is None:
+                    if (found := read_row(stored, LABEL)) is None:
                         finish(stored.write, Changes([row], []), position)
             except Exception:
                 self._write_after = time.monotonic() + _WRITE_PAUSE_SECONDS
@@ -185,7 +199,7 @@ class Label:
         failure = None
         try:
             collections = [collection for collection in self._table.positions() if collection != LABEL]
-        except Exception as error:  # noqa: BLE001 - See `read`.
+        except Exception as error:  # noqa: BLE001 - The next check raises it.
             return error
         for collection in map(str, collections):
             try:
@@ -196,11 +210,14 @@ class Label:
         return failure
 
     def _samples(self, collection: str) -> Iterator[Sample]:
-        ids = {key for id in self._table.find_ids(collection) for key in (id, head_id(id), chunk_id(id, 0))}
+        ids = {key for id in self._table.find_ids(collection) for key in (id, head_id(id))}
         if not ids:
             return
         with self._table.open(collection) as stored:
-            rows = [row for row in stored.read(sorted(ids)) if not is_head(row)]
+            rows = list(stored.read(sorted(ids)))
+            # A store without chunks may refuse their IDs.
+            if chunk_ids := [chunk_id(row.metadata[ID], 0) for row in rows if is_head(row)]:
+                rows = [row for row in rows if not is_head(row)] + list(stored.read(chunk_ids))
         # A short text is cheap, and is not cut off at a limit that has changed since.
         for row in sorted(
             rows, key=lambda row: (row.embedding is None, not row.document, len(row.document or ""))
@@ -242,17 +259,11 @@ class Label:
         return bool(np.linalg.norm(stored - own) <= _MAX_DEVIATION * np.linalg.norm(stored))
 
 
-def find_missing_model(store: Store) -> str | None:
+def find_missing_model(store: Store, reader: LabelReader) -> str | None:
     """Return the reason to refuse a store without a model whose table has one. A store with a model hides the label's row."""
-    # After an outage, the feed asks again. A store of the user's may also refuse the row's ID, and then has no such row.
-    with suppress(Exception), store.open(LABEL) as stored:
-        if _read_row(stored) is not None:
-            return f"a model has computed the embeddings in {store!r:.200}; pass the embed that has filled it, {_NEW_TABLE}"
-    return None
-
-
-def _read_row(stored: StoredCollection) -> Row | None:
-    return next((row for row in list(stored.read([LABEL])) if row.id == LABEL), None)
+    if reader.read() is None:
+        return None
+    return f"a model has computed the embeddings in {store!r:.200}; pass the embed that has filled it, {_NEW_TABLE}"
 
 
 def _to_unit(vector: Vector) -> Vector:

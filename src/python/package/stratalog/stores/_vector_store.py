@@ -9,7 +9,7 @@ import re
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Literal, NamedTuple, get_args
 from uuid import UUID
 
@@ -23,6 +23,7 @@ from ._arguments import Vector, positive_integer, to_vector
 from ._chunks import ID, Split, chunk_number, own_metadata
 from ._embedder import Embedder
 from ._label import Table, find_missing_model
+from ._label_reader import LabelReader
 from ._model import Embed, Model
 from ._protocol import StoredCollection
 
@@ -171,12 +172,19 @@ class VectorStore(ABC):
             positions=lambda: store._positions(),
             find_ids=lambda collection: [match.id for match in store._search(collection, anywhere, 10)],
             compares_lengths=self._distance != "cosine",
+            may_refuse_ids=False,
         )
 
     def _check_model(self) -> None:
         """Raise ``InvalidArgumentError`` if a feed must not start. After an outage, the feed finds that out before it writes."""
         self._check_process()
-        if refusal := find_missing_model(self) if self._embedder is None else self._embedder.find_refusal():
+        refusal = None
+        if self._embedder is not None:
+            refusal = self._embedder.find_refusal()
+        else:
+            with suppress(Exception):
+                refusal = find_missing_model(self, LabelReader(self.open, may_refuse_ids=False))
+        if refusal:
             raise InvalidArgumentError(refusal)
 
     def _check_process(self) -> None:

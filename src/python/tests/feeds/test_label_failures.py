@@ -1,0 +1,139 @@
+"""A failure to read a table's label is not taken for a table without one, unless the store refuses the label's ID."""
+
+import itertools
+import threading
+from contextlib import contextmanager
+
+import pytest
+from stratalog import PermanentError
+from stratalog.errors import InvalidArgumentError, TimedOutError
+from stratalog.stores import WithEmbeddings
+from stratalog.stores.sqlite import SQLite
+
+from ..conftest import TIMEOUT, wait_until
+from .pipeline import LABEL
+from .test_check_store import Memory, Rows
+from .test_labels import fill, model
+
+
+class Unreliable(Rows):
+    def read(self, ids):
+        if self.collection == LABEL:
+            self.store.before_read(ids)
+        return super().read(ids)
+
+
+def with_model(plain, name):
+    return plain if name is None else WithEmbeddings(plain, model(name, dimensions=3), dimensions=3)
+
+
+@pytest.fixture
+def plain(ingest):
+    """Return a store of the user's in which only the label tells which model has filled it."""
+    plain = Memory(Unreliable)
+    plain.before_read = lambda ids: None
+    fill(ingest, with_model(plain, "first"))
+    ingest.collection("acme").purge_consumed()
+    ingest.collection("acme").append([{"id": "missing", "operation": "delete"}])
+    return plain
+
+
+def check_feed_waits_and_is_refused(ingest, store, is_up):
+    new = ingest.collection("new")
+    last = new.append([{"id": "a", "document": "text"}])[-1]
+    with ingest.feed(store, "cursor", dead_letters="letters") as feed:
+        wait_until(lambda: not new.cursor("cursor").backlog() or any(e.last_error for e in feed.status))
+        with pytest.raises(TimedOutError):
+            new.cursor("cursor").wait_for(last, 0.5)
+        is_up.set()
+        with pytest.raises(InvalidArgumentError, match="pass the embed"):
+            feed.join()
+    with store.open(str(new.id)) as stored:
+        assert list(stored.read(["a"])) == []
+    assert list(ingest.collection("letters").read()) == []
+
+
+@pytest.mark.parametrize("other", [None, "second"])
+@pytest.mark.parametrize("error", [RuntimeError, PermanentError, TimeoutError])
+def test_feed_waits_until_an_own_store_can_read_its_label(ingest, plain, other, error):
+    def fail(ids):
+        # Unlike the other errors, a timeout is no refusal even if it strikes only the label.
+        if not is_up.is_set() and (error is not TimeoutError or ids == [LABEL]):
+            raise error("the database is down")
+
+    is_up, plain.before_read = threading.Event(), fail
+    check_feed_waits_and_is_refused(ingest, with_model(plain, other), is_up)
+
+
+@pytest.mark.parametrize("other", [None, "second"])
+def test_feed_waits_until_a_store_of_the_package_can_read_its_label(ingest, tmp_path, other):
+    class Flaky(SQLite):
+        def _read_rows(self, keys):
+            if (LABEL, LABEL) in keys and not is_up.is_set():
+                raise RuntimeError("the database is down")
+            return super()._read_rows(keys)
+
+    is_up = threading.Event()
+    fill(ingest, SQLite(tmp_path / "db", dimensions=384, embed=model("first")))
+    fill(ingest, SQLite(tmp_path / "db", dimensions=384, embed=model("first")), operation="delete")
+    store = Flaky(tmp_path / "db", dimensions=384, embed=other and model(other))
+    check_feed_waits_and_is_refused(ingest, store, is_up)
+
+
+@pytest.mark.parametrize("other", [None, "second"])
+@pytest.mark.parametrize("outcomes", ["x.", "xx.", "xxxxxxx."])
+def test_reads_that_fail_in_turns_do_not_hide_the_label(ingest, plain, other, outcomes):
+    def fail(ids):
+        if next(turns) == "x":
+            raise RuntimeError("one of the replicas is down")
+
+    turns, plain.before_read = itertools.cycle(outcomes), fail
+    new = ingest.collection("new")
+    last = new.append([{"id": "a", "document": "text"}])[-1]
+    with (
+        ingest.feed(with_model(plain, other), "cursor") as feed,
+        pytest.raises(InvalidArgumentError, match="pass the embed"),
+    ):
+        feed.wait_for("new", last, TIMEOUT)
+    assert not plain.rows.get(str(new.id))
+
+
+@pytest.mark.parametrize("error", [RuntimeError, TimeoutError])
+def test_search_is_not_let_through_by_a_failed_read(plain, error):
+    def fail_once(ids):
+        plain.before_read = lambda ids: None
+        raise error("the database is down")
+
+    plain.before_read = fail_once
+    with pytest.raises(InvalidArgumentError, match="which model|another model"):
+        with_model(plain, "second").embed_query("text")
+
+
+class Integers(Rows):
+    def key(self, id):
+        return str(int(id))
+
+
+class Exclusive(Memory):
+    lock = threading.Lock()
+
+    @contextmanager
+    def open(self, collection):
+        with self.lock:
+            yield Integers(self, collection)
+
+
+def test_store_that_refuses_the_id_is_fed_without_a_failure(ingest, caplog):
+    store = Exclusive()
+    for tenant in ("acme", "zenith"):
+        fill(ingest, store, tenant)
+        assert store.rows[str(ingest.collection(tenant).id)].keys() == set("012")
+    assert caplog.text == ""
+
+
+def test_store_that_refuses_the_id_is_fed_and_searched_with_a_model(ingest):
+    store = Exclusive()
+    for tenant in ("acme", "zenith"):
+        fill(ingest, with_model(store, "first"), tenant)
+        assert store.rows[str(ingest.collection(tenant).id)].keys() == set("012")
+    assert len(with_model(store, "first").embed_query("text")) == 3
