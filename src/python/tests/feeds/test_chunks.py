@@ -3,6 +3,7 @@
 import random
 import re
 import threading
+from contextlib import contextmanager
 
 import numpy as np
 import pytest
@@ -214,6 +215,111 @@ def test_chunk_that_the_store_refuses_leaves_its_document_as_it_was(own, id, mon
         )
         feed.wait_for("acme", own.append({"id": "other", "document": "x y"}), TIMEOUT)
         assert feed.dead_letters == 1
+    own.check()
+
+
+@pytest.mark.parametrize("id", ["old", "new"])
+@pytest.mark.parametrize("failures", [1, 2, 3])
+def test_undo_that_fails_is_completed_before_the_dead_letter(own, id, failures, monkeypatch):
+    def fault(step):
+        nonlocal outage
+        if getattr(step, "document", None) == "refused":
+            outage = failures if outage is None else outage
+            raise PermanentError("the database refuses this row")
+        if outage:
+            outage -= 1
+            raise OSError("the database is down")
+
+    monkeypatch.setattr(_chunks, "_PAGE_ROWS", 2)
+    own.plain.fault, outage = fault, None
+    with own.feed(dead_letters="letters") as feed:
+        feed.wait_for("acme", own.append({"id": "old", "document": "a b c d e f g h"}), TIMEOUT)
+        feed.wait_for(
+            "acme", own.append({"id": id, "document": "s t u v refused"}, is_expected=False), TIMEOUT
+        )
+        assert (feed.dead_letters, outage) == (1, 0)
+    own.check()
+
+
+@pytest.mark.parametrize("refuser", ["store", "model"])
+def test_document_that_is_refused_after_it_was_cut_short_keeps_no_chunk(own, refuser, monkeypatch):
+    def cut_short(step):
+        if getattr(step, "document", None) == "u":
+            is_down.set()
+            raise OSError("the database is down")
+
+    def refuse(step):
+        if getattr(step, "document", step) == "refused":
+            raise PermanentError("this text is refused")
+        return step
+
+    monkeypatch.setattr(_chunks, "_PAGE_ROWS", 2)
+    own.plain.fault, is_down, embed = cut_short, threading.Event(), own.embed
+    with own.feed() as feed:
+        feed.wait_for("acme", own.append({"id": "x", "document": "a b c d e f g h"}), TIMEOUT)
+        last = own.append({"id": "x", "document": "s t u v refused"}, is_expected=False)
+        assert is_down.wait(TIMEOUT)
+    own.plain.fault = refuse if refuser == "store" else lambda step: None
+    own.embed = embed if refuser == "store" else lambda texts: embed(map(refuse, texts))
+    with own.feed(dead_letters="letters") as feed:
+        feed.wait_for("acme", last, TIMEOUT)
+        assert list(own.plain.rows[own.id]) == ["x"]
+        [letter] = own.ingest.collection("letters").read()
+        assert "this text is refused" in letter.document and "'x' has no chunks" in letter.document
+        feed.wait_for("acme", own.append({"id": "x", "document": "s t"}), TIMEOUT)
+    own.check()
+
+
+def test_undo_that_is_too_large_for_one_write_is_split(own, monkeypatch):
+    class Limited(Faulty):
+        def write(self, changes, position):
+            if len(changes.upserts) > 2 or any(row.document == "refused" for row in changes.upserts):
+                raise PermanentError("the database refuses this request")
+            super().write(changes, position)
+
+    monkeypatch.setattr(_chunks, "_PAGE_ROWS", 2)
+    own.plain.open_collection = Limited
+    last = own.append(*({"id": id, "document": "a b c d e f g h"} for id in "wxyz"))
+    with own.feed(dead_letters="letters") as feed:
+        feed.wait_for("acme", last, TIMEOUT)
+        feed.wait_for("acme", own.append({"id": "x", "document": "refused"}, is_expected=False), TIMEOUT)
+        assert feed.dead_letters == 1
+    own.check()
+
+
+def test_transaction_that_refuses_the_undo_still_makes_a_dead_letter(own, monkeypatch):
+    class Aborting(Rows):
+        is_aborted = False
+
+        def key(self, id):
+            if self.is_aborted:
+                raise OSError("the transaction is aborted")
+            return id
+
+        def put(self, row):
+            if row.document == "refused":
+                self.is_aborted = True
+                raise PermanentError("the database refuses this row")
+            super().put(row)
+
+    class Transactional(Memory):
+        @contextmanager
+        def open(self, collection):
+            stored = Aborting(self, collection)
+            rows, position = stored.rows.copy(), stored.position()
+            try:
+                yield stored
+            except Exception:
+                self.rows[collection], self.saved[collection] = rows, position
+                raise
+
+    monkeypatch.setattr(_chunks, "_PAGE_ROWS", 2)
+    own.plain = Transactional()
+    with own.feed(dead_letters="letters") as feed:
+        for document in ("s t refused", "a b c d", "u v refused"):
+            last = own.append({"id": "x", "document": document}, is_expected="refused" not in document)
+            feed.wait_for("acme", last, TIMEOUT)
+        assert feed.dead_letters == 2
     own.check()
 
 

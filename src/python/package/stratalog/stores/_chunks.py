@@ -13,10 +13,11 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from .._native import LogRecord
-from ..errors import InvalidArgumentError, PermanentError
+from ..errors import InvalidArgumentError, PermanentError, RetryError
 from ..rows import Changes, Row
 from ._arguments import Vector
 from ._protocol import StoredCollection, finish
+from ._undo import Undo
 
 Split = Callable[[str], Iterable[str]]
 """A function that returns the chunks of a document."""
@@ -90,7 +91,9 @@ class Vectors(Protocol):
 class ChunkedCollection:
     """An open collection whose reads and writes are those of whole documents."""
 
-    def __init__(self, stored: StoredCollection, split: Split, vectors: Vectors) -> None:
+    def __init__(self, stored: StoredCollection, split: Split, vectors: Vectors, undo: Undo | None) -> None:
+        self.undo = undo
+        """What this block or an earlier one has failed to take back."""
         self._stored = stored
         self._split = split
         self._vectors = vectors
@@ -115,6 +118,11 @@ class ChunkedCollection:
         return self._position
 
     def read(self, ids: list[str], /) -> list[Row]:
+        # A block that reads no rows may be that of a process which stands by, and must not write.
+        try:
+            self._finish_undo()
+        except PermanentError as error:
+            raise undo_failure(error) from error
         found = {row.id: row for row in self._read(map(head_id, ids))}
         heads = {id: found.get(head_id(id)) for id in ids}
         self._heads |= heads
@@ -131,13 +139,28 @@ class ChunkedCollection:
         old = {head.id: head for head in self._heads.values() if head is not None}
         chunk_ids = (chunk_id(id, n) for id, head in self._heads.items() for n in range(_chunk_count(head)))
         old |= {row.id: row for row in self._read(chunk_ids)}
-        steps = self._plan(changes, old)
         previous = self._position or self.position() or position
-        self._heads, self._counts, self._position = {}, {}, position
-        self._take_steps(steps, old, previous, position)
+        taken: list[Changes] = []
+        try:
+            steps = self._plan(changes, old)
+            for step in steps:
+                taken.append(step)
+                finish(self._stored.write, step, position if len(taken) == len(steps) else previous)
+        except PermanentError as error:
+            # The record may now be skipped, so nothing would complete its document.
+            if broken := self._take_back(taken, old, previous):
+                raise PermanentError(
+                    f"{error!s:.700}; an earlier write was cut short, so the document {broken[0]!r:.100} has no chunks "
+                    "until you append it again"
+                ) from error
+            raise
+        finally:
+            self._heads, self._counts = {}, {}
+        self._position = position
 
     def erase(self) -> None:
         self._vectors.forget()
+        self.undo = None
         return self._stored.erase()
 
     def _read(self, ids: Iterable[str]) -> list[Row]:
@@ -194,21 +217,38 @@ class ChunkedCollection:
         steps = [Changes(heads, surplus), *pages, last]
         return [step for step in steps if step.upserts or step.deletes] or [Changes([], [])]
 
-    def _take_steps(self, steps: list[Changes], old: Mapping[str, Row], previous: str, position: str) -> None:
-        """Write the steps, of which the last one moves the position."""
-        for number, step in enumerate(steps, 1):
-            try:
-                finish(self._stored.write, step, position if number == len(steps) else previous)
-            except PermanentError:
-                # The record may now be skipped, so nothing would complete its document. A transaction refuses this, and needs none.
-                with suppress(Exception):
-                    for taken in reversed(steps[:number]):
-                        ids = [*taken.deletes, *(row.id for row in taken.upserts)]
-                        undo = Changes(
-                            [old[id] for id in ids if id in old], [id for id in ids if id not in old]
-                        )
-                        self._stored.write(undo, previous)
-                raise
+    def _take_back(self, taken: list[Changes], old: Mapping[str, Row], position: str) -> list[str]:
+        """Undo the steps, and remove the chunks of the documents that were incomplete before. Return the IDs of those.
+
+        The write that has left such a document has replaced its head, so its earlier text is no longer known.
+        """
+        broken: dict[str, list[str]] = {}
+        for id, head in self._heads.items():
+            ids = [chunk_id(id, number) for number in range(_chunk_count(head))]
+            if head and any(key not in old or old[key].seq_id != head.seq_id for key in ids):
+                broken[id] = ids
+        removed = [key for ids in broken.values() for key in ids]
+        steps = [removed, *([*step.deletes, *(row.id for row in step.upserts)] for step in reversed(taken))]
+        if any(steps):
+            self.undo = Undo(
+                list(filter(None, steps)), {id: old[id] for id in old.keys() - removed}, position
+            )
+            # A transaction may refuse this. The undo is then tried again after the block, which has been rolled back.
+            with suppress(Exception):
+                self._finish_undo()
+        return list(broken)
+
+    def _finish_undo(self) -> None:
+        if self.undo is not None:
+            self.undo.apply(self._stored)
+            self.undo = None
+
+
+def undo_failure(error: Exception) -> RetryError:
+    """Return an error that keeps the feed from skipping the record."""
+    return RetryError(
+        f"cannot take back the chunks of a record that was refused, and will try again: {error}"
+    )
 
 
 def _to_document(id: str, head: Row) -> Row:

@@ -11,14 +11,15 @@ from functools import partial
 from typing import Any
 
 from .._native import LogRecord
-from ..errors import InvalidArgumentError
+from ..errors import InvalidArgumentError, PermanentError
 from ..rows import Changes, Row
 from ._arguments import Vector, check_function
-from ._chunks import ChunkedCollection, Split, Vectors, check_keys
+from ._chunks import ChunkedCollection, Split, Vectors, check_keys, undo_failure
 from ._label import Label, Refusal, Table
 from ._model import Embed, Model, embed_documents, embed_query
 from ._model_calls import Job, ModelCalls
 from ._protocol import LABEL, StoredCollection
+from ._undo import Undo
 from ._unwritten import Unwritten
 
 _START_SECONDS = 3.0
@@ -35,6 +36,8 @@ class _Process:
         self.unwritten = Unwritten(dimensions)
         self.failing: set[str] = set()
         """The collections whose last job has failed."""
+        self.undos: dict[str, Undo] = {}
+        """What each collection has yet to take back."""
 
 
 class Embedder:
@@ -102,14 +105,35 @@ class Embedder:
             return
         process.label.read()
         vectors = _BlockVectors(process, collection)
-        with self._table.open(collection) as stored:
-            if self._split is None:
+        if self._split is None:
+            with self._table.open(collection) as stored:
                 yield _EmbeddingCollection(stored, vectors)
-            else:
-                yield ChunkedCollection(stored, self._split, vectors)
+        else:
+            with self._open_chunked(collection, self._split, vectors) as chunked:
+                yield chunked
         if vectors.texts:
             process.unwritten.forget(collection, vectors.texts)
             process.label.write()
+
+    @contextmanager
+    def _open_chunked(self, collection: str, split: Split, vectors: Vectors) -> Iterator[ChunkedCollection]:
+        """Open a collection, and let no ``PermanentError`` pass while a refused record has left rows in it."""
+        undos, chunked = self._process.undos, None
+        try:
+            with self._table.open(collection) as stored:
+                yield (chunked := ChunkedCollection(stored, split, vectors, undos.pop(collection, None)))
+        except PermanentError:
+            if chunked is not None and chunked.undo is not None:
+                try:
+                    with self._table.open(collection) as stored:
+                        chunked.undo.apply(stored)
+                except Exception as error:
+                    raise undo_failure(error) from error
+                chunked.undo = None
+            raise
+        finally:
+            if chunked is not None and chunked.undo is not None:
+                undos[collection] = chunked.undo
 
 
 class _BlockVectors:
