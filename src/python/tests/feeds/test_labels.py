@@ -211,6 +211,29 @@ def test_search_may_embed_its_queries_for_the_vectors_of_producers(create, inges
     assert create(embed=model("first")).search("acme", "text")[0].distance == pytest.approx(0, abs=1e-6)
 
 
+def test_table_without_documents_is_not_searched_again_for_each_block(ingest, monkeypatch):
+    def samples(label, collection):
+        searched.append(collection)
+        return find_samples(label, collection)
+
+    searched, find_samples = [], _label.Label._samples
+    monkeypatch.setattr(_label, "_FRESH_SECONDS", TIMEOUT)
+    monkeypatch.setattr(_label.Label, "_samples", samples)
+    with ingest.feed(WithEmbeddings(Memory(), model("any", dimensions=3), dimensions=3), "cursor") as feed:
+        for tenant in map(str, range(20)):
+            feed.wait_for(tenant, ingest.collection(tenant).append([{"id": "a"}])[-1], TIMEOUT)
+    # A collection's first write gives it two positions.
+    assert 0 < len(searched) <= 2 * 20
+
+
+def test_document_counts_although_a_search_has_just_found_none(ingest, monkeypatch):
+    monkeypatch.setattr(_label, "_FRESH_SECONDS", TIMEOUT)
+    fill(ingest, plain := Memory())
+    store = WithEmbeddings(plain, model("any", dimensions=3), dimensions=3)
+    store.embed_query("text")
+    assert "written without embed" in refusal(ingest, store)
+
+
 def test_label_of_a_later_release_is_refused(create, ingest):
     fill(ingest, create(embed=model("first")))
     with create().open(LABEL) as stored:

@@ -64,6 +64,7 @@ class Embedder:
     def use_log(self, ids: Callable[[str], list[str]]) -> None:
         """Take a function that returns some IDs of a collection's records, because a ``Store`` cannot list its rows."""
         self._log_ids = ids
+        self._process.label.forget_empty_collections()
 
     def find_refusal(self) -> str | None:
         """Return why a feed must not start, unless the store or the model is too slow to tell, or fails."""

@@ -82,6 +82,9 @@ class Label:
         self._read_at = -math.inf
         self._is_accepted = False
         """Whether the table has no label, and has been found to suit this model."""
+        self._empty: dict[str, str] = {}
+        """The position at which each collection has had no document, so that not every block opens it again."""
+        self._empty_until = -math.inf
         self._write_after = -math.inf
         self._calls_lock = threading.Lock()
         self._calls: dict[str, tuple[Future[Vector], float]] = {}
@@ -123,6 +126,10 @@ class Label:
                 self._sample, self._is_accepted = _decode(row), False
             elif not self._is_accepted:
                 self._sample = self._sample_a_document()
+
+    def forget_empty_collections(self) -> None:
+        """Look into every collection again, because ``find_ids`` may now find more."""
+        self._empty_until = -math.inf
 
     def find_other_layout(self) -> str | None:
         """Compare the table with this store, as far as that needs no call of the model."""
@@ -198,15 +205,23 @@ class Label:
     def _sample_a_document(self) -> Sample | Exception | None:
         failure = None
         try:
-            collections = [collection for collection in self._table.positions() if collection != LABEL]
+            positions = {str(collection): text for collection, text in self._table.positions().items()}
         except Exception as error:  # noqa: BLE001 - The next check raises it.
             return error
-        for collection in map(str, collections):
+        # Without transactions, rows can appear before their position moves.
+        if is_expired := time.monotonic() >= self._empty_until:
+            self._empty = {}
+        for collection, position in positions.items():
+            if collection == LABEL or (collection, position) in self._empty.items():
+                continue
             try:
                 if sample := next(self._samples(collection), None):
                     return sample
+                self._empty[collection] = position
             except Exception as error:  # noqa: BLE001 - One damaged collection must not hold up the others.
                 failure = error
+        if is_expired:
+            self._empty_until = time.monotonic() + _FRESH_SECONDS
         return failure
 
     def _samples(self, collection: str) -> Iterator[Sample]:
