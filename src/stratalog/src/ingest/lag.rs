@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use super::CollectionInfo;
 use super::backend::{Backend, CHROMA_RETENTION_CURSOR, PageLimits, PageRequest, answer_all};
+use super::status::CollectionInfo;
 use crate::{Cursor, LogOffset, Result, StreamId};
 
 /// The number of collections to list for a log-wide cursor, among those in which it has no position yet. Listing all

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use super::{Embedding, LogRecord, Metadata, MetadataView, Operation};
+use super::record::{Embedding, LogRecord, Metadata, MetadataView, Operation};
 use crate::{Error, Result, SeqId};
 
 /// The complete state of one ID in the store that a consumer feeds. See [`materialize`].

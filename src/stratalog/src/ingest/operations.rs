@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::OperationRecord;
+use super::record::OperationRecord;
 use crate::batch::{AppendOptions, Batch};
 use crate::{Error, Result};
 

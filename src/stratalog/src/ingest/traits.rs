@@ -1,6 +1,6 @@
 //! The `Producer` and `Consumer` interfaces of Chroma's `chromadb.ingest` module.
 
-use super::{LogRecord, OperationRecord};
+use super::record::{LogRecord, OperationRecord};
 use crate::{
     ConsumeError, PurgePoint, Result, SeqId, StreamName, SubscribeOptions, Subscription, SubscriptionId,
 };

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::ingest::CollectionStatus;
+use crate::ingest::status::CollectionStatus;
 use crate::log::Observers;
 use crate::sync::Mutex;
 use crate::{SeqId, StreamId};

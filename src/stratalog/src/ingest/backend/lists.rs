@@ -1,7 +1,7 @@
 //! The reads that serve many collections at once.
 
 use super::{Backend, CursorState, PAGE_BYTES, PAGE_RECORDS};
-use crate::ingest::CollectionInfo;
+use crate::ingest::status::CollectionInfo;
 use crate::{Error, Record, Result, SeqId, StreamId};
 
 /// The maximum number of entries in a list of reads or saves.

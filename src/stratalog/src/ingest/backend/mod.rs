@@ -27,7 +27,8 @@ pub use resend::{causes_resend, error_for_client};
 
 pub use crate::batch::AppendOptions;
 pub use crate::hub::Interrupt;
-use crate::ingest::{CollectionInfo, CollectionStatus, IngestStatus, PendingAppend};
+use crate::ingest::pending::PendingAppend;
+use crate::ingest::status::{CollectionInfo, CollectionStatus, IngestStatus};
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;

@@ -11,7 +11,7 @@ use super::{
     answer_all,
 };
 use crate::hub::{AnyLog, AnyReader, BatchLimits};
-use crate::ingest::CollectionStatus;
+use crate::ingest::status::CollectionStatus;
 use crate::log::CommitObserver;
 use crate::log::metadata::claims::{Claims, CursorStore};
 use crate::{ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};

@@ -4,7 +4,7 @@ use std::future;
 use std::time::Duration;
 
 use super::{AppendOptions, Backend, ConditionSupport, ReadFrom};
-use crate::ingest::PendingAppend;
+use crate::ingest::pending::PendingAppend;
 use crate::sync::Instant;
 use crate::{Appended, Batch, Condition, Error, LogOffset, Result, StreamId};
 

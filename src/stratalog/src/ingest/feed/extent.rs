@@ -4,8 +4,9 @@ use std::fmt;
 
 use super::position::{Position, RecordId};
 use crate::ingest::backend::{PageRequest, read_status};
+use crate::ingest::handle::Ingest;
 use crate::ingest::notes::Note;
-use crate::ingest::{CollectionInfo, Ingest};
+use crate::ingest::status::CollectionInfo;
 use crate::log::metadata::claims::ClaimedCursor;
 use crate::log::metadata::cursors::deletion_waits;
 use crate::{Cursor, Error, LogOffset, Result, StreamId, StreamName};

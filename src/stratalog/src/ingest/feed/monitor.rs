@@ -10,7 +10,7 @@ use super::schedule::{Intervals, MAX_RETRY_PAUSE, Period, Schedule};
 use super::store::StoreResult;
 use super::writer::Writer;
 use crate::hub::{describe_panic, in_callback};
-use crate::ingest::Subscriptions;
+use crate::ingest::subscriptions::Subscriptions;
 use crate::log::cancellation::Cancellation;
 use crate::pool::{Pool, Task};
 use crate::sync::atomic::{AtomicBool, Ordering};

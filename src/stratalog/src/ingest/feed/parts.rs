@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use super::store::StoreResult;
-use crate::ingest::LogRecord;
+use crate::ingest::record::LogRecord;
 use crate::sync::{Instant, Mutex};
 use crate::{SeqId, StreamId};
 

@@ -6,9 +6,9 @@ use super::extent::Extent;
 use super::position::RecordId;
 use super::reports::Reports;
 use crate::batch::AppendOptions;
-use crate::ingest::{
-    Collection, Embedding, Ingest, LogRecord, MetadataValue, Operation, OperationRecord, Row, materialize,
-};
+use crate::ingest::handle::{Collection, Ingest};
+use crate::ingest::materialize::{Row, materialize};
+use crate::ingest::record::{Embedding, LogRecord, MetadataValue, Operation, OperationRecord};
 use crate::{CollectionKey, Condition, Error, ErrorKind, LogOffset, Result, StreamId};
 
 /// The ID of the record at which `keep` anchors a collection's rows.

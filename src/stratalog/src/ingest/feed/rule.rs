@@ -2,7 +2,7 @@
 
 use super::extent::Extent;
 use super::position::{InvalidPosition, Position, Stored};
-use crate::ingest::Ingest;
+use crate::ingest::handle::Ingest;
 use crate::{LogOffset, Result};
 
 /// The options that the rule depends on.

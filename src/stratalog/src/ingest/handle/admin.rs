@@ -11,7 +11,9 @@ use crate::ingest::backend::{
 };
 use crate::ingest::lag::{self, Lag};
 use crate::ingest::lease::ObservedLease;
-use crate::ingest::{CollectionInfo, OperationRecord, PendingAppend};
+use crate::ingest::pending::PendingAppend;
+use crate::ingest::record::OperationRecord;
+use crate::ingest::status::CollectionInfo;
 use crate::log::CommitObserver;
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::{Backlog, Cursor, Error, LogOffset, ProducerId, Record, Result, SeqId, StreamId, StreamName};

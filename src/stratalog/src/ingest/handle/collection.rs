@@ -6,8 +6,11 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use super::Ingest;
 use crate::ingest::backend::{AppendOptions, Backend, ConditionSupport, ReadFrom};
-use crate::ingest::record::{decode_located, decode_prefix, take_decoded};
-use crate::ingest::{CollectionStatus, LogRecord, Operations, PendingAppend, condition};
+use crate::ingest::condition;
+use crate::ingest::operations::Operations;
+use crate::ingest::pending::PendingAppend;
+use crate::ingest::record::{LogRecord, decode_located, decode_prefix, take_decoded};
+use crate::ingest::status::CollectionStatus;
 use crate::log::metadata::attributes::{check_attribute, check_stream_name};
 use crate::log::read::reader::bounds;
 use crate::log::write::staging::check_sequence;

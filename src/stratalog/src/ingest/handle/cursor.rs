@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Collection, LogRecords};
 use crate::hub::Interrupt;
-use crate::ingest::CollectionStatus;
 use crate::ingest::backend::{CursorState, PageRequest, Peek, read_status};
+use crate::ingest::status::CollectionStatus;
 use crate::log::cancellation::Cancellation;
 use crate::log::metadata::claims::{ClaimedCursor, HoldSlot};
 use crate::sync::{Instant, thread};

@@ -21,10 +21,11 @@ use super::backend::{Backend, LocalBackend, RemoteLog, StatusCache};
 use super::board::Board;
 use super::lease::remove_lease;
 use super::notes::Note;
-use super::{
-    CollectionInfo, Consume, Consumer, IngestStatus, LogRecord, OperationRecord, Operations, PendingAppend,
-    Producer,
-};
+use super::operations::Operations;
+use super::pending::PendingAppend;
+use super::record::{LogRecord, OperationRecord};
+use super::status::{CollectionInfo, IngestStatus};
+use super::traits::{Consume, Consumer, Producer};
 use crate::hub::{AnyLog, SharedHub};
 use crate::log::SnapshotReport;
 use crate::log::stats::CompactReport;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::ingest::LogRecord;
 use crate::ingest::lease::Lease;
+use crate::ingest::record::LogRecord;
 use crate::{CollectionKey, ConsumeError, Result, SeqId, StreamId};
 
 /// Receives the records of every collection.
