@@ -16,6 +16,7 @@ from typing import Any
 
 import chromadb
 import numpy as np
+import samples
 import stratalog.chroma
 from chroma_embedded import load
 
@@ -48,13 +49,18 @@ def simulate(module: Any, path: Path, count: int, days: range) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--records", type=int, default=10_000)
-    count = parser.parse_args().records
+    parser.add_argument("--directory", default=".", help="a directory on the disk to measure")
+    samples.add_option(parser)
+    options = parser.parse_args()
+    file = samples.Samples(options.csv)
+    count = options.records
     print("| MiB | Stock | Cache | Log | Of which spare | Ratio |\n|---|--:|--:|--:|--:|--:|")
-    with tempfile.TemporaryDirectory(dir=".") as name:
+    with tempfile.TemporaryDirectory(dir=options.directory) as name:
         stock, data = Path(name, "stock"), Path(name, "data")
         for label, days in (("After the load", range(1)), ("After a week", range(1, 8))):
             simulate(chromadb, stock, count, days)
             simulate(stratalog.chroma, data, count, days)
+            file.add(f"{label} (MiB)", [mebibytes(data)], [mebibytes(stock)])
             sizes = " | ".join(f"{mebibytes(path):.0f}" for path in (stock, data / "cache", data / "log"))
             spare = mebibytes(data / "log", "spare")
             print(f"| {label} | {sizes} | {spare:.0f} | {mebibytes(data) / mebibytes(stock):.2f}x |")

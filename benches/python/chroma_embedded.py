@@ -26,6 +26,7 @@ from typing import Any
 
 import chromadb
 import numpy as np
+import samples
 import stratalog.chroma
 
 SAMPLE = Path(__file__).parents[2] / "tests/data/debian-packages-minilm-1000.jsonl.gz"
@@ -152,7 +153,9 @@ def main() -> None:
     parser.add_argument("--only-queries", action="store_true")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--directory", default=".", help="a directory on the disk to measure")
+    samples.add_option(parser)
     options = parser.parse_args()
+    file = samples.Samples(options.csv)
     columns = load(options.records)
     bulk = load(options.import_records)
     rounds = []
@@ -165,6 +168,7 @@ def main() -> None:
     print("| | Stock | stratalog | Speedup |\n|---|--:|--:|--:|")
     for label in rounds[0][False]:
         stock, logged = ([results[side][label] for results in rounds] for side in (False, True))
+        file.add(label, logged, stock)
         ratios = [a / b if label.endswith("(ms)") else b / a for a, b in zip(stock, logged)]
         speedup = f"{median(ratios):.2f}x ({min(ratios):.2f}–{max(ratios):.2f})"
         print(f"| {label} | {median(stock):,.2f} | {median(logged):,.2f} | {speedup} |")

@@ -23,6 +23,7 @@ from uuid import UUID, uuid4
 
 import chromadb
 import numpy as np
+import samples
 import stratalog
 import stratalog.chroma
 from chromadb.api.client import Client
@@ -217,7 +218,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5, help="number of rounds per engine")
     parser.add_argument("--dir", type=Path, default=Path.cwd(), help="a directory on the disk to measure")
+    samples.add_option(parser)
     args = parser.parse_args()
+    file = samples.Samples(args.csv)
     results: dict[bool, list[dict[str, float]]] = {False: [], True: []}
     for _ in range(args.rounds):
         for use_stratalog in (False, True):
@@ -227,10 +230,11 @@ def main() -> None:
     print(f"Python {platform.python_version()}, Chroma {chromadb.__version__}\n")
     print("| | SQLite queue | stratalog | Ratio |\n|---|--:|--:|--:|")
     for name in results[True][0]:
-        samples = [metrics[name] for metrics in results[True]]
+        ours = [metrics[name] for metrics in results[True]]
         baseline = [metrics[name.removesuffix(", columnar")] for metrics in results[False]]
-        ratio = median(a / b for a, b in zip(samples, baseline))
-        print(f"| {name} | {median(baseline):,.2f} | {median(samples):,.2f} | {ratio:.3g} |")
+        ratio = median(a / b for a, b in zip(ours, baseline))
+        file.add(name, ours, baseline)
+        print(f"| {name} | {median(baseline):,.2f} | {median(ours):,.2f} | {ratio:.3g} |")
 
 
 if __name__ == "__main__":

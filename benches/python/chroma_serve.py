@@ -27,6 +27,7 @@ from typing import Any
 
 import chromadb
 import numpy as np
+import samples
 from chroma_embedded import load, milliseconds
 
 CLIENTS = 8
@@ -112,7 +113,9 @@ def main() -> None:
     parser.add_argument("--import-records", type=int, default=15_000, help="imported once, at the end")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", default=".", help="a directory on the disk to measure")
+    samples.add_option(parser)
     options = parser.parse_args()
+    file = samples.Samples(options.csv)
     count, share = options.records, options.records // 4
     shares = [range(client * share, (client + 1) * share) for client in range(CLIENTS)]
     workloads = [
@@ -136,6 +139,7 @@ def main() -> None:
                 connect(ports[side]).delete_collection("bench")
     print("| | Chroma | `stratalog-chroma serve` | Speedup |\n|---|--:|--:|--:|")
     for label, (stock, logged) in results.items():
+        file.add(label, logged, stock)
         speedup = median(a / b if label.endswith("(ms)") else b / a for a, b in zip(stock, logged))
         print(f"| {label} | {median(stock):,.1f} | {median(logged):,.1f} | {speedup:.2f}x |")
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import csv
 import gzip
 import json
 import random
@@ -27,6 +26,7 @@ from typing import Any
 
 import numpy as np
 import pyarrow.parquet
+import samples
 import stratalog
 
 SAMPLE = Path(__file__).parents[2] / "tests/data/debian-packages-minilm-1000.jsonl.gz"
@@ -155,8 +155,9 @@ def main() -> None:
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--scale", type=float, default=1, help="multiplies the numbers of records")
     parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--csv", type=Path, help="append the seconds of each round to this file")
+    samples.add_option(parser)
     args = parser.parse_args()
+    file = samples.Samples(args.csv)
     print("| Workload | Ours, ms | Alternative, ms | Ratio | Range |\n|---|--:|--:|--:|---|")
     for name in args.workloads:
         with (
@@ -169,10 +170,7 @@ def main() -> None:
         ratios = sorted(times[1] / times[0] for times in rounds)
         spread = f"{statistics.median(ratios):.2f} | {ratios[0]:.2f} to {ratios[-1]:.2f}"
         print(f"| {name} | {ours:,.1f} | {theirs:,.1f} | {spread} |", flush=True)
-        if args.csv:
-            with args.csv.open("a", newline="") as file:
-                rows = ([name, args.scale, f"{times[0]:.6f}", f"{times[1]:.6f}"] for times in rounds)
-                csv.writer(file, lineterminator="\n").writerows(rows)
+        file.add(name, (times[0] for times in rounds), (times[1] for times in rounds))
 
 
 if __name__ == "__main__":

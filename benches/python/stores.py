@@ -9,7 +9,6 @@ over ours. This needs the stores' extras, and the package ``pgvector``.
 from __future__ import annotations
 
 import argparse
-import csv
 import gzip
 import json
 import random
@@ -25,6 +24,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 import numpy as np
+import samples
 import stratalog
 from store_peers import PEERS, Record
 
@@ -198,8 +198,9 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1, help="multiplies the numbers of tenants and rows")
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--directory", help="where to put the files; defaults to the temporary directory")
-    parser.add_argument("--csv", type=Path, help="append the seconds of each round to this file")
+    samples.add_option(parser)
     args = parser.parse_args()
+    file = samples.Samples(args.csv)
     print(
         "| Workload | Store | Dimensions | Ours, ms | Peer, ms | Ratio | Range |\n|---|---|--:|--:|--:|--:|---|"
     )
@@ -215,10 +216,7 @@ def main() -> None:
                 f"| {workload} | {case.kind} | {case.dimensions} | {ours:,.1f} | {theirs:,.1f} | {spread} |"
             )
             sys.stdout.flush()
-            if args.csv:
-                with args.csv.open("a", newline="") as file:
-                    rows = ([workload, *case[:3], f"{own:.6f}", f"{peer:.6f}"] for own, peer in rounds)
-                    csv.writer(file, lineterminator="\n").writerows(rows)
+            file.add(f"{workload}-{case.kind}-{case.dimensions}", *zip(*rounds, strict=True))
 
 
 if __name__ == "__main__":

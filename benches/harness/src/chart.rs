@@ -1,4 +1,4 @@
-//! Draws a [`Report`] as SVG charts.
+//! Draws the statistics of workloads as SVG charts.
 
 use anyhow::Result;
 use plotters::coord::Shift;
@@ -9,7 +9,7 @@ use crate::log::STRATALOG;
 use crate::recovery::{self, Cache};
 use crate::render::format_number;
 use crate::report::{Summary, WorkloadStats, original};
-use crate::{Metric, RECOVERY_MEBIBYTES, Report};
+use crate::{Metric, RECOVERY_MEBIBYTES};
 
 // Chart dimensions in pixels.
 const PANEL_WIDTH: u32 = 450;
@@ -28,11 +28,10 @@ fn heading_font() -> TextStyle<'static> {
 }
 
 /// Draws one panel per workload, with a bar for each engine's median rate per second and a line for its range.
-pub(crate) fn throughput(report: &Report) -> Result<String> {
-    let panels: Vec<_> = report
-        .workloads
+pub(crate) fn throughput(workloads: &[&WorkloadStats]) -> Result<String> {
+    let panels: Vec<_> = workloads
         .iter()
-        .map(|workload| (workload, bars(workload)))
+        .map(|&workload| (workload, bars(workload)))
         .filter(|(_, bars)| !bars.is_empty())
         .collect();
     let mut top = 0;
@@ -104,8 +103,8 @@ fn plain_title(workload: &str) -> &str {
 type Curve<'a> = (&'a str, Vec<(f64, f64)>);
 
 /// Draws the time of recovery by the size of the log, with one panel for each state of the page cache.
-pub(crate) fn recovery(report: &Report) -> Result<Option<String>> {
-    let panels = [("Cached", curves(report, Cache::Warm)), ("Cold", curves(report, Cache::Cold))];
+pub(crate) fn recovery(workloads: &[&WorkloadStats]) -> Result<Option<String>> {
+    let panels = [("Cached", curves(workloads, Cache::Warm)), ("Cold", curves(workloads, Cache::Cold))];
     if panels.iter().any(|(_, curves)| curves.is_empty()) {
         return Ok(None);
     }
@@ -121,11 +120,11 @@ pub(crate) fn recovery(report: &Report) -> Result<Option<String>> {
 }
 
 /// Returns the curves of the engines that were measured at more than one size.
-fn curves(report: &Report, cache: Cache) -> Vec<Curve<'_>> {
+fn curves<'a>(workloads: &[&'a WorkloadStats], cache: Cache) -> Vec<Curve<'a>> {
     let mut curves: Vec<Curve<'_>> = Vec::new();
     for mebibytes in RECOVERY_MEBIBYTES {
         let name = recovery::name(mebibytes, cache);
-        let workloads = report.workloads.iter().filter(|workload| workload.name == name);
+        let workloads = workloads.iter().copied().filter(|workload| workload.name == name);
         for (engine, rate) in workloads.flat_map(bars) {
             let point = (mebibytes as f64, 1e3 / rate.median);
             match curves.iter_mut().find(|(name, _)| *name == engine) {

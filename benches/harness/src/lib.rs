@@ -2,7 +2,8 @@
 //!
 //! A [`Runner`] measures a [`Workload`] on several [engines](engine::Engine) in interleaved rounds, so
 //! that drift in disk speed affects all of them alike. A [`Report`] reduces the resulting [`Sample`]s to
-//! medians and to ratios with confidence intervals, and renders them as text or SVG.
+//! medians and to ratios with confidence intervals, and renders them as text or SVG. [`results`] generates the
+//! published page from recorded samples.
 
 pub mod baseline;
 mod chart;
@@ -18,6 +19,7 @@ mod queue_recovery;
 mod recovery;
 mod render;
 mod report;
+pub mod results;
 mod runner;
 mod server;
 mod workload;

@@ -19,6 +19,7 @@ pub struct Machine {
     kernel: String,
     cpu: String,
     cores: usize,
+    memory_gib: Option<f64>,
     load_average: Option<f64>,
 }
 
@@ -26,10 +27,12 @@ impl Machine {
     /// Inspects this machine and the file system that contains `dir`.
     pub fn detect(dir: &Path) -> Self {
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
-        let [mountinfo, cpuinfo, loadavg] = ["/proc/self/mountinfo", "/proc/cpuinfo", "/proc/loadavg"]
-            .map(|path| fs::read_to_string(path).unwrap_or_default());
+        let [mountinfo, cpuinfo, meminfo, loadavg] =
+            ["/proc/self/mountinfo", "/proc/cpuinfo", "/proc/meminfo", "/proc/loadavg"]
+                .map(|path| fs::read_to_string(path).unwrap_or_default());
         let [device_number, file_system, device] = find_mount(&dir, &mountinfo).unwrap_or([UNKNOWN; 3]);
         let cpu = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+        let memory_kib = meminfo.strip_prefix("MemTotal:").and_then(|rest| rest.split_whitespace().next());
         let uname = rustix::system::uname();
         Self {
             measured_at: format!("{:.0}", jiff::Timestamp::now()),
@@ -41,16 +44,28 @@ impl Machine {
             kernel: format!("{} {}", uname.sysname().to_string_lossy(), uname.release().to_string_lossy()),
             cpu: cpu.map_or(std::env::consts::ARCH, |(_, name)| name.trim()).to_owned(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
+            memory_gib: memory_kib.and_then(|kib| Some(kib.parse::<f64>().ok()? / f64::from(1 << 20))),
             load_average: loadavg.split(' ').next().and_then(|load| load.parse().ok()),
         }
+    }
+
+    /// Describes the hardware, the kernel and the file system in one line, without anything that differs between runs.
+    pub fn summary(&self) -> String {
+        let memory = self.memory_gib.map(|gib| format!(", {gib:.0} GiB")).unwrap_or_default();
+        let release = self.kernel.split(['-', '+']).next().unwrap_or_default();
+        format!("{} x {}{memory}, {release}, {}", self.cores, self.cpu, self.disk())
+    }
+
+    fn disk(&self) -> String {
+        let journal =
+            self.journal.map_or("", |has| if has { " with a journal" } else { " without a journal" });
+        format!("{}{journal} on {}", self.file_system, self.device)
     }
 }
 
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let journal =
-            self.journal.map_or("", |has| if has { " with a journal" } else { " without a journal" });
-        writeln!(f, "Directory: {} ({}{journal} on {})", self.directory, self.file_system, self.device)?;
+        writeln!(f, "Directory: {} ({})", self.directory, self.disk())?;
         write!(f, "Machine:   {} x {}, {}, {}", self.cores, self.cpu, self.kernel, self.measured_at)?;
         self.load_average.map_or(Ok(()), |load| write!(f, ", load average {load:.1}"))
     }

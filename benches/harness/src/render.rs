@@ -59,9 +59,9 @@ fn rows(workload: &WorkloadStats) -> Vec<Vec<String>> {
     rows
 }
 
-fn format_ratio(Ratio { median, interval }: &Ratio) -> String {
+pub(crate) fn format_ratio(Ratio { median, interval }: &Ratio) -> String {
     match interval {
-        Some(interval) => format!("{median:.2} ({:.2}-{:.2})", interval.start(), interval.end()),
+        Some(interval) => format!("{median:.2} ({:.2}–{:.2})", interval.start(), interval.end()),
         None => format!("{median:.2}"),
     }
 }

@@ -43,6 +43,16 @@ pub enum Metric {
     ServerCpuMicros,
     /// The server's resident memory after the measurement, excluding mapped files.
     ServerMemoryMib,
+    /// The longest append beside a checkpoint.
+    StallMicros,
+    /// The anonymous resident memory of the benchmark's process.
+    MemoryMib,
+    /// The number of the log's threads.
+    Threads,
+    /// The duration of the workload.
+    Seconds,
+    /// A cost, whose unit is in the name of the workload.
+    Amount,
 }
 
 impl Metric {
@@ -71,13 +81,44 @@ impl Metric {
 pub struct Sample {
     /// Name of the workload.
     pub workload: String,
-    /// Size of each record in bytes.
+    /// Size of each record in bytes, or zero if the file does not record it.
+    #[serde(default)]
     pub record_bytes: usize,
     /// Name of the engine.
     pub engine: String,
     pub(crate) round: usize,
     pub(crate) metric: Metric,
     pub(crate) value: f64,
+}
+
+impl Sample {
+    /// Returns the samples of one engine in one round, which is counted from zero.
+    pub fn of_round(
+        workload: &str,
+        record_bytes: usize,
+        engine: &str,
+        round: usize,
+        metrics: impl IntoIterator<Item = (Metric, f64)>,
+    ) -> Vec<Self> {
+        let sample = |(metric, value)| Self {
+            workload: workload.to_owned(),
+            record_bytes,
+            engine: engine.to_owned(),
+            round,
+            metric,
+            value,
+        };
+        metrics.into_iter().map(sample).collect()
+    }
+
+    /// Returns the value by which engines are compared, if this sample has it. A higher one is better.
+    fn rate(&self) -> Option<f64> {
+        match self.metric {
+            Metric::Rate => Some(self.value),
+            Metric::Seconds | Metric::Amount => Some(self.value.recip()),
+            _ => None,
+        }
+    }
 }
 
 /// Reads a file written by [`write_csv`].
@@ -125,7 +166,7 @@ impl Report {
     /// # Errors
     /// Fails if the chart cannot be drawn.
     pub fn throughput_svg(&self) -> Result<String> {
-        chart::throughput(self)
+        chart::throughput(&Vec::from_iter(&self.workloads))
     }
 
     /// Renders the time of recovery by the size of the log as an SVG document, if several sizes were measured.
@@ -133,7 +174,7 @@ impl Report {
     /// # Errors
     /// Fails if the chart cannot be drawn.
     pub fn recovery_svg(&self) -> Result<Option<String>> {
-        chart::recovery(self)
+        chart::recovery(&Vec::from_iter(&self.workloads))
     }
 }
 
@@ -161,14 +202,17 @@ impl WorkloadStats {
         Self { name: name.to_owned(), record_bytes, rounds, engines }
     }
 
+    /// Returns the peers that are compared with the engine named `log`, with their ratios.
+    pub(crate) fn peers(&self, log: &str) -> impl Iterator<Item = (&str, &Ratio)> {
+        self.engines
+            .iter()
+            .filter(move |engine| is_peer(&engine.name) && reference(&engine.name) == log)
+            .filter_map(|engine| Some((engine.name.as_str(), engine.ratio.as_ref()?)))
+    }
+
     /// Returns the peer with the lowest ratio, if several are compared with the engine named `log`.
     pub(crate) fn best_peer(&self, log: &str) -> Option<(&str, &Ratio)> {
-        let peers: Vec<_> = self
-            .engines
-            .iter()
-            .filter(|engine| is_peer(&engine.name) && reference(&engine.name) == log)
-            .filter_map(|engine| Some((engine.name.as_str(), engine.ratio.as_ref()?)))
-            .collect();
+        let peers: Vec<_> = self.peers(log).collect();
         if peers.len() < 2 {
             return None;
         }
@@ -198,6 +242,7 @@ pub(crate) struct EngineStats {
     /// These include the rounds of the engine's control, if it has one.
     pub(crate) metrics: BTreeMap<Metric, Summary>,
     /// The rate of the [`reference()`], and that of its control, divided by this engine's rate in the same round.
+    /// Without a rate, the inverse of a cost takes its place.
     pub(crate) ratio: Option<Ratio>,
 }
 
@@ -214,13 +259,14 @@ impl EngineStats {
             .collect();
 
         let (own_rates, other_rates): (Vec<_>, Vec<_>) =
-            samples.filter(|sample| sample.metric == Metric::Rate).partition(|sample| sample.engine == name);
+            samples.filter(|sample| sample.rate().is_some()).partition(|sample| sample.engine == name);
         // The baseline that overwrites belongs beside the engines that do, if those were measured.
         let has_recycling = other_rates.iter().any(|sample| sample.engine == RECYCLING.name);
         let reference =
             if name == OVERWRITE.name && has_recycling { RECYCLING.name } else { reference(name) };
-        let ratio_to =
-            |other: &Sample| Some(other.value / own_rates.iter().find(|own| own.round == other.round)?.value);
+        let ratio_to = |other: &Sample| {
+            Some(other.rate()? / own_rates.iter().find(|own| own.round == other.round)?.rate()?)
+        };
         let series: Vec<Vec<f64>> = group_by(other_rates, |sample| &sample.engine)
             .into_iter()
             .filter(|(engine, _)| name != STRATALOG.name && original(engine) == reference)
@@ -243,7 +289,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    fn new(mut values: Vec<f64>) -> Option<Self> {
+    pub(crate) fn new(mut values: Vec<f64>) -> Option<Self> {
         values.sort_by(f64::total_cmp);
         let min = *values.first()?;
         let max = *values.last()?;

@@ -14,6 +14,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stratalog::ingest::{Ingest, OperationRecord, Subscriptions};
 use stratalog::{Start, SubscribeOptions};
+use stratalog_bench::ingest::RECORD_BYTES;
+use stratalog_bench::{Metric, Sample, write_csv};
 use stratalog_compare::{quantile, sample};
 
 const BATCH_RECORDS: usize = 10;
@@ -44,6 +46,9 @@ struct Args {
     /// Time for which each callback sleeps
     #[arg(long, default_value_t = 0)]
     sink_millis: u64,
+    /// Write the rounds to this file
+    #[arg(long)]
+    csv: Option<PathBuf>,
     /// Make one measurement with this number of collections, and print it as JSON
     #[arg(long, hide = true)]
     child: Option<u32>,
@@ -215,6 +220,28 @@ fn measure_in_child(collections: u32) -> Result<Measurement> {
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
+/// Returns the samples of `rounds`, each of which has a measurement for every number of collections.
+fn samples(args: &Args, rounds: &[Vec<Measurement>]) -> Vec<Sample> {
+    let sink = if args.sink_millis > 0 { "-slow-sink" } else { "" };
+    let producers = if args.producers == 1 { "-one-producer" } else { "" };
+    let mut samples = Vec::new();
+    for (round, runs) in rounds.iter().enumerate() {
+        for (collections, run) in args.collections.iter().zip(runs) {
+            let metrics = [
+                (Metric::Rate, run.records_per_second),
+                (Metric::DeliveryP50Micros, run.median_millis * 1e3),
+                (Metric::DeliveryP99Micros, run.p99_millis * 1e3),
+                (Metric::StallMicros, run.stall_millis * 1e3),
+                (Metric::MemoryMib, run.memory_mebibytes),
+                (Metric::Threads, run.threads),
+            ];
+            let name = format!("collections-{collections}{sink}{producers}");
+            samples.extend(Sample::of_round(&name, RECORD_BYTES, "stratalog", round, metrics));
+        }
+    }
+    samples
+}
+
 fn main() -> Result<()> {
     let args = Args::parse();
     if let Some(collections) = args.child {
@@ -240,5 +267,5 @@ fn main() -> Result<()> {
             "| {collections} | {rate:.0} | {ratio:.2} | {delay:.1} | {p99:.1} | {memory:.0} | {threads} | {stall:.1} |"
         );
     }
-    Ok(())
+    args.csv.as_ref().map_or(Ok(()), |path| write_csv(path, &samples(&args, &rounds)))
 }

@@ -10,6 +10,7 @@ use clap::Parser;
 use parking_lot::Mutex;
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Log, Options, Record, Start, Stream, SubscribeOptions};
+use stratalog_bench::{Metric, Sample, write_csv};
 use stratalog_compare::{compare, interleave, quantile};
 use testkit::wrapped::{SlowSyncs, WrappedStorage};
 
@@ -52,6 +53,9 @@ struct Args {
     /// Number of interleaved rounds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
+    /// Write the rounds to this file
+    #[arg(long)]
+    csv: Option<PathBuf>,
 }
 
 /// Appends batches that start with the time of the call, and returns the number of records.
@@ -114,8 +118,16 @@ fn main() -> Result<()> {
         "| Producers | Batch | Added to a sync, ms | Callback, ms | Records/s alone | With the consumer | Ratio | Delay, ms | p99 |"
     );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
+    let mut samples = Vec::new();
     for case @ Case { producers, batch_records, sync_millis, callback_millis } in CASES {
         let rounds = interleave(args.rounds, |has_consumer| measure(&args, case, has_consumer))?;
+        let name = format!("{producers}-by-{batch_records}-sync-{sync_millis}-sink-{callback_millis}");
+        for (round, runs) in rounds.iter().enumerate() {
+            for (engine, run) in ["alone", "stratalog"].into_iter().zip(runs) {
+                let rate = (Metric::Rate, run.records_per_second);
+                samples.extend(Sample::of_round(&name, RECORD_BYTES, engine, round, [rate]));
+            }
+        }
         let rates = compare(&rounds, 0, |run| run.records_per_second);
         let delay = quantile(rounds.iter().map(|[_, run]| run.median_millis).collect(), 0.5);
         let p99 = quantile(rounds.iter().map(|[_, run]| run.p99_millis).collect(), 0.5);
@@ -123,5 +135,5 @@ fn main() -> Result<()> {
             "| {producers} | {batch_records} | {sync_millis} | {callback_millis} | {rates} | {delay:.2} | {p99:.1} |"
         );
     }
-    Ok(())
+    args.csv.map_or(Ok(()), |path| write_csv(&path, &samples))
 }

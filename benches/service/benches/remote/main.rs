@@ -18,13 +18,15 @@ mod support;
 mod sustained;
 mod workload;
 
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Parser;
+use stratalog_bench::{Metric, Sample, write_csv};
 
-use crate::queue::{LogQueue, PRODUCERS, Queue, RedisQueue, Sink, produce};
+use crate::queue::{LogQueue, PRODUCERS, Queue, RECORD_BYTES, RedisQueue, Sink, produce};
 use crate::support::median;
 
 /// The number of tenants and the round trip in milliseconds.
@@ -42,6 +44,12 @@ struct Args {
     /// Number of rounds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
+    /// Directory for the temporary data of the comparison with Redis, on the disk to measure
+    #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
+    dir: PathBuf,
+    /// Write the rounds to this file
+    #[arg(long)]
+    csv: Option<PathBuf>,
     #[command(flatten)]
     postgres: postgres::Options,
     /// Passed by `cargo bench`. Without it, nothing is measured
@@ -68,28 +76,33 @@ fn start_and_delay(queue: &mut dyn Queue, tenants: usize, round_trip: Duration) 
     Ok([seconds, median(sink.take(count)?)])
 }
 
-/// Returns the median of each value over all rounds.
-fn medians<const N: usize>(rounds: u16, measure: impl Fn() -> Result<[f64; N]>) -> Result<[f64; N]> {
-    let rounds: Vec<_> = (0..rounds).map(|_| measure()).collect::<Result<_>>()?;
-    Ok(std::array::from_fn(|index| median(rounds.iter().map(|round| round[index]).collect())))
-}
-
-fn compare_with_redis(rounds: u16) -> Result<()> {
+fn compare_with_redis(args: &Args) -> Result<Vec<Sample>> {
     println!(
         "| Tenants | Round trip, ms | Start, s | Redis | Delay, ms | Redis |\n|--:|--:|--:|--:|--:|--:|"
     );
+    let mut samples = Vec::new();
     for (tenants, millis) in NETWORK_CASES {
-        let measure = |queue: &mut dyn Queue| start_and_delay(queue, tenants, Duration::from_millis(millis));
-        let [start, redis_start, delay, redis_delay] = medians(rounds, || {
-            let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+        let name = format!("{tenants}-at-{millis}-ms");
+        let mut measure = |engine, round, queue: &mut dyn Queue| {
+            let [start, delay] = start_and_delay(queue, tenants, Duration::from_millis(millis))?;
+            let metrics = [(Metric::Seconds, start), (Metric::DeliveryP50Micros, delay * 1e3)];
+            samples.extend(Sample::of_round(&name, RECORD_BYTES, engine, round, metrics));
+            anyhow::Ok([start, delay])
+        };
+        let mut rounds = Vec::new();
+        for round in 0..args.rounds.into() {
+            let dir = tempfile::tempdir_in(&args.dir)?;
+            let log = dir.path().join("log");
             let [start, delay] =
-                measure(&mut LogQueue::behind_service(&dir.path().join("log").to_string_lossy())?)?;
-            let [redis_start, redis_delay] = measure(&mut RedisQueue::start(dir.path())?)?;
-            Ok([start, redis_start, delay, redis_delay])
-        })?;
+                measure("stratalog", round, &mut LogQueue::behind_service(&log.to_string_lossy())?)?;
+            let [redis_start, redis_delay] = measure("redis", round, &mut RedisQueue::start(dir.path())?)?;
+            rounds.push([start, redis_start, delay, redis_delay]);
+        }
+        let [start, redis_start, delay, redis_delay] =
+            std::array::from_fn(|index| median(rounds.iter().map(|round| round[index]).collect()));
         println!("| {tenants} | {millis} | {start:.2} | {redis_start:.2} | {delay:.1} | {redis_delay:.1} |");
     }
-    Ok(())
+    Ok(samples)
 }
 
 fn main() -> Result<()> {
@@ -104,8 +117,10 @@ fn main() -> Result<()> {
     if let Some(rate) = args.postgres.sustain {
         return args.postgres.record_sizes(rate);
     }
-    if args.postgres.only.is_empty() && support::postgres_log("").is_none() {
-        return compare_with_redis(args.rounds);
-    }
-    args.postgres.compare(args.rounds)
+    let samples = if args.postgres.only.is_empty() && support::postgres_log("").is_none() {
+        compare_with_redis(&args)?
+    } else {
+        args.postgres.compare(args.rounds)?
+    };
+    args.csv.map_or(Ok(()), |path| write_csv(&path, &samples))
 }

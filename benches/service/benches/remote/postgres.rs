@@ -1,13 +1,12 @@
 //! Measures producers and consumers on PostgreSQL.
 
-use std::fs::File;
-use std::io::Write as _;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use stratalog_bench::{Metric, Sample};
 
+use crate::queue::RECORD_BYTES;
 use crate::support::median;
 use crate::sustained;
 use crate::workload::{self, Workload};
@@ -20,9 +19,6 @@ pub(crate) struct Options {
     /// Length of each load on PostgreSQL
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Write the rounds on PostgreSQL to this file
-    #[arg(long)]
-    csv: Option<PathBuf>,
     /// Append this many MiB a second beside a purging consumer, and print the size of the database over time as CSV
     #[arg(
         long,
@@ -45,6 +41,10 @@ pub(crate) struct Options {
 /// The records per second and, if there is a consumer, its share and its median delay in milliseconds.
 type Round = Vec<f64>;
 
+/// The metric of each value of a [`Round`], and the factor that gives its unit.
+const METRICS: [(Metric, f64); 3] =
+    [(Metric::Rate, 1.0), (Metric::ConsumedPercent, 100.0), (Metric::DeliveryP50Micros, 1e3)];
+
 impl Options {
     /// Runs a round in this process, for the parent that has started it.
     pub(crate) fn print_round(&self, workload: Workload) -> Result<()> {
@@ -65,13 +65,23 @@ impl Options {
         load.run(std::io::stdout())
     }
 
-    /// Runs every selected workload, and prints a table of the medians.
-    pub(crate) fn compare(&self, rounds: u16) -> Result<()> {
-        let mut csv = self.csv.as_ref().map_or_else(tempfile::tempfile, File::create)?;
-        writeln!(csv, "workload,round,seconds,records_per_second,share,delay_ms")?;
+    /// Runs the selected workloads in turns, prints a table of the medians, and returns the samples.
+    pub(crate) fn compare(&self, rounds: u16) -> Result<Vec<Sample>> {
+        let workloads = if self.only.is_empty() { workload::ALL } else { &self.only };
+        let mut results = vec![Vec::new(); workloads.len()];
+        let mut samples = Vec::new();
+        for round in 0..rounds.into() {
+            for (workload, results) in workloads.iter().zip(&mut results) {
+                eprintln!("Running {}", workload.name);
+                let values = self.run_round(workload.name)?;
+                let metrics =
+                    METRICS.iter().zip(&values).map(|((metric, factor), value)| (*metric, value * factor));
+                samples.extend(Sample::of_round(workload.name, RECORD_BYTES, "postgres", round, metrics));
+                results.push(values);
+            }
+        }
         println!("\n| Workload | Records/s | Share | Delay, ms |\n|---|--:|--:|--:|");
-        for workload in if self.only.is_empty() { workload::ALL } else { &self.only } {
-            let rounds = self.record_rounds(workload.name, rounds, &mut csv)?;
+        for (workload, rounds) in workloads.iter().zip(results) {
             print!("| {} |", workload.name);
             for (index, digits) in [0, 3, 0].into_iter().enumerate() {
                 match Vec::from_iter(rounds.iter().filter_map(|round| round.get(index).copied())) {
@@ -81,18 +91,7 @@ impl Options {
             }
             println!();
         }
-        Ok(())
-    }
-
-    fn record_rounds(&self, workload: &str, rounds: u16, csv: &mut File) -> Result<Vec<Round>> {
-        let mut results = Vec::new();
-        for round in 0..rounds {
-            let values = self.run_round(workload)?;
-            let fields = [0, 1, 2].map(|field| values.get(field).map(f64::to_string).unwrap_or_default());
-            writeln!(csv, "{workload},{round},{},{}", self.seconds, fields.join(","))?;
-            results.push(values);
-        }
-        Ok(results)
+        Ok(samples)
     }
 
     /// Runs a round in a new process, so that it inherits no threads or connections from an earlier one.
