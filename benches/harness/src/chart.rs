@@ -6,9 +6,9 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use crate::log::STRATALOG;
-use crate::recovery::{self, Cache};
 use crate::render::format_number;
 use crate::report::{Summary, WorkloadStats, original};
+use crate::workload::{Cache, recovery_name};
 use crate::{Metric, RECOVERY_MEBIBYTES};
 
 // Chart dimensions in pixels.
@@ -123,7 +123,7 @@ pub(crate) fn recovery(workloads: &[&WorkloadStats]) -> Result<Option<String>> {
 fn curves<'a>(workloads: &[&'a WorkloadStats], cache: Cache) -> Vec<Curve<'a>> {
     let mut curves: Vec<Curve<'_>> = Vec::new();
     for mebibytes in RECOVERY_MEBIBYTES {
-        let name = recovery::name(mebibytes, cache);
+        let name = recovery_name(mebibytes, cache);
         let workloads = workloads.iter().copied().filter(|workload| workload.name == name);
         for (engine, rate) in workloads.flat_map(bars) {
             let point = (mebibytes as f64, 1e3 / rate.median);

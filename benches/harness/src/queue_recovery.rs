@@ -13,8 +13,7 @@ use crate::ingest::{Pipeline, RECORD_BYTES, WARM_UP_BYTES, collection_name};
 use crate::log::NO_RECYCLING;
 use crate::measurement::{Measurement, TimedLoop};
 use crate::page_cache::evict;
-use crate::recovery::Cache;
-use crate::workload::BATCH_RECORDS;
+use crate::workload::{BATCH_RECORDS, Cache, CrashQueueFn};
 
 const WARM_UP_RECORDS: usize = WARM_UP_BYTES as usize / RECORD_BYTES;
 /// The number of batches that fill about one segment.
@@ -25,9 +24,6 @@ const MAX_ATTEMPTS: usize = 5;
 /// The position of the flags in a segment's header.
 const FLAGS_POSITION: u64 = 60;
 const FLAG_RECYCLED: u32 = 2;
-
-/// Calls [`fill_queue`] with the given number of batches in a child process, then kills the child.
-pub type CrashQueueFn = fn(&EngineInfo, &Path, usize) -> Result<()>;
 
 /// Brings a queue with one collection to its steady state, and then submits `batches` batches of 100 records.
 ///

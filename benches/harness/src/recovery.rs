@@ -1,7 +1,6 @@
 //! Crashes a log repeatedly, for [`Workload::Recovery`](crate::Workload::Recovery).
 
 use std::ops::Range;
-use std::path::Path;
 
 use anyhow::Result;
 use tempfile::TempDir;
@@ -10,36 +9,10 @@ use crate::Dataset;
 use crate::engine::{Config, Engine, EngineInfo};
 use crate::measurement::{Measurement, TimedLoop};
 use crate::page_cache::evict;
-
-/// The sizes of the logs in the chart of recovery times.
-pub const RECOVERY_MEBIBYTES: [u64; 3] = [128, 1024, 4096];
+use crate::workload::{Cache, CrashFn};
 
 /// The most that a process appends before it crashes. It spans two of stratalog's checkpoints, and many of SQLite's.
 const MAX_SESSION_BYTES: u64 = 64 << 20;
-
-/// [Fills](Dataset::fill) an engine with [`Config::capacity_bytes`] more in a child process, then kills the child.
-pub type CrashFn = fn(&EngineInfo, &Path, Config) -> Result<()>;
-
-/// The state of the page cache when an engine is opened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cache {
-    /// The files are cached, as after a crash of the process.
-    Warm,
-    /// The files are not cached, as after a reboot.
-    Cold,
-}
-
-impl Cache {
-    /// Returns the end of a workload's name in reports.
-    pub(crate) fn suffix(self) -> &'static str {
-        if self == Self::Cold { "-cold" } else { "" }
-    }
-}
-
-/// Returns the name under which a recovery is reported.
-pub(crate) fn name(mebibytes: u64, cache: Cache) -> String {
-    format!("recovery-{mebibytes}-mib{}", cache.suffix())
-}
 
 /// Returns a random amount to append before the crash of a log of `capacity_bytes`. All engines get the same in a round.
 pub(crate) fn session_bytes(round: usize, capacity_bytes: u64) -> u64 {

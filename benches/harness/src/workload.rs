@@ -1,16 +1,47 @@
 //! Workload definitions.
 
 use std::fmt;
+use std::path::Path;
 
+use anyhow::Result;
 use stratalog::ingest::OperationRecord;
 
+use crate::engine::{Config, EngineInfo};
 use crate::ingest::QueueConfig;
-use crate::recovery::{self, Cache};
-use crate::{CrashFn, CrashQueueFn};
 
 pub(crate) const BATCH_RECORDS: usize = 100;
 /// Number of streams in [`Workload::ColdStreamRead`].
 pub(crate) const STREAMS: usize = 400;
+
+/// The sizes of the logs in the chart of recovery times.
+pub const RECOVERY_MEBIBYTES: [u64; 3] = [128, 1024, 4096];
+
+/// [Fills](crate::Dataset::fill) an engine with [`Config::capacity_bytes`] more in a child process, then kills the child.
+pub type CrashFn = fn(&EngineInfo, &Path, Config) -> Result<()>;
+
+/// The state of the page cache when an engine is opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cache {
+    /// The files are cached, as after a crash of the process.
+    Warm,
+    /// The files are not cached, as after a reboot.
+    Cold,
+}
+
+impl Cache {
+    /// Returns the end of a workload's name in reports.
+    pub(crate) fn suffix(self) -> &'static str {
+        if self == Self::Cold { "-cold" } else { "" }
+    }
+}
+
+/// Returns the name under which a recovery is reported.
+pub(crate) fn recovery_name(mebibytes: u64, cache: Cache) -> String {
+    format!("recovery-{mebibytes}-mib{}", cache.suffix())
+}
+
+/// Calls [`fill_queue`](crate::fill_queue) with the given number of batches in a child process, then kills the child.
+pub type CrashQueueFn = fn(&EngineInfo, &Path, usize) -> Result<()>;
 
 /// An access pattern to measure. `Display` gives the name used in reports.
 #[derive(Debug, Clone, Copy)]
@@ -169,7 +200,7 @@ impl fmt::Display for Workload {
             Self::ColdStreamRead { includes_open: false } => "cold-stream-read",
             Self::ColdStreamRead { includes_open: true } => "cold-open-and-stream-read",
             Self::Open => "open",
-            Self::Recovery { mebibytes, .. } => return f.write_str(&recovery::name(*mebibytes, Cache::Warm)),
+            Self::Recovery { mebibytes, .. } => return f.write_str(&recovery_name(*mebibytes, Cache::Warm)),
             Self::BufferedRecovery(_) => "recovery-buffered",
             Self::RecycledRecovery(_) => "recovery-recycled",
         })
