@@ -12,6 +12,8 @@ const FILES: [(&str, &str); 4] = [("a", "kept"), ("b", "kept"), ("c", "purged"),
 const JUNK: &str = "junk";
 /// The error for a load that was killed just before its first batch, if another has written to its collection since.
 const FORGOTTEN: &str = "may have forgotten";
+/// The error for a subscriber whose cursor waits at a deletion.
+const DELETION_WAITS: &str = "has yet to learn that collection junk was deleted";
 
 struct Model {
     tmp: TestDir,
@@ -20,12 +22,18 @@ struct Model {
     /// The number of lines in each file.
     lines: BTreeMap<&'static str, u64>,
     history: Vec<String>,
+    /// Whether a deletion has been started since the last one was skipped.
+    may_have_deleted: bool,
 }
 
 impl Model {
     fn recent_history(&self) -> String {
         let from = self.history.len().saturating_sub(30);
         self.history[from..].join("\n")
+    }
+
+    fn waits_at_deletion(&self, command: &str, output: &CliOutput) -> bool {
+        self.may_have_deleted && command.starts_with("subscribe") && output.stderr.contains(DELETION_WAITS)
     }
 
     /// Runs a command, interrupting it half of the time.
@@ -44,6 +52,13 @@ impl Model {
             // The load has stored nothing. Otherwise, `check` finds duplicates.
             return self.complete(&command.replace("--load-id ", "--load-id again-"));
         }
+        if self.waits_at_deletion(command, &output) {
+            self.may_have_deleted = false;
+            let dir = &self.dir;
+            run(&format!("cursors --dir {dir} --collection {JUNK} --advance c --to 0 --skip-deletion"))
+                .success();
+            return self.complete(command);
+        }
         let is_missing = output.stderr.contains("there is no collection");
         assert!(output.code == Some(0) || is_missing, "{}", self.recent_history());
     }
@@ -55,6 +70,7 @@ impl Model {
         let output: CliOutput = child.wait_with_output().unwrap().into();
         self.history.push(format!("{command}, {signal_name}: {:?} {}", output.code, output.stderr));
         let is_expected = matches!(output.code, Some(0 | 130) | None)
+            || self.waits_at_deletion(command, &output)
             || ["there is no collection", FORGOTTEN].iter().any(|text| output.stderr.contains(text));
         assert!(is_expected, "{}", self.recent_history());
     }
@@ -114,6 +130,7 @@ impl Model {
                 self.run(&format!("purge --dir {dir} --collection {collection} --consumed"));
             }
             8 => {
+                self.may_have_deleted = true;
                 self.run(&format!("delete --dir {dir} --collection {JUNK} --yes"));
             }
             _ => self.complete(&format!("recover --dir {dir}")),
@@ -182,8 +199,14 @@ fn random_commands_deliver_each_record_exactly_once() {
     eprintln!("SEED={seed}");
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let mut model =
-        Model { tmp, dir, rng: fastrand::Rng::with_seed(seed), lines: BTreeMap::new(), history: Vec::new() };
+    let mut model = Model {
+        tmp,
+        dir,
+        rng: fastrand::Rng::with_seed(seed),
+        lines: BTreeMap::new(),
+        history: Vec::new(),
+        may_have_deleted: false,
+    };
     for (file, _) in FILES {
         model.grow(file);
     }
