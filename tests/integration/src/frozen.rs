@@ -77,6 +77,7 @@ fn files_are_unchanged() {
         (path("a42a4e00"), 915737146),
         (path("ca9fb172"), 3739925318),
         (path("65785d97"), 200373061),
+        (path("fce47ab1"), 1280979848),
         (crate::golden::directory(""), 1994388437),
     ] {
         let mut hasher = crc32fast::Hasher::new();

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 import stratalog
+from stratalog.stores import WithEmbeddings
 
 from ..conftest import TIMEOUT, wait_until
-from .pipeline import ROOT, Pipeline, embedding
+from .pipeline import LABEL, ROOT, Pipeline, embedding
 from .program import embed, split
 from .test_chunks import expected_rows
-from .test_labels import model
+from .test_labels import fill, model, refusal
 from .test_stores import catch_up
 
 FROZEN = ROOT / "tests/data/frozen"
@@ -162,6 +163,24 @@ def test_store_with_the_old_form_of_positions_is_continued(pipeline):
     }
     fields = ["embedding", "document", "uri", "metadata"]
     assert {key: {field: row[field] for field in fields} for key, row in rows.items()} == pipeline.model
+
+
+def test_model_of_a_users_store_is_still_known(tmp_path):
+    def with_model(name):
+        return WithEmbeddings(plain, model(name, dimensions=3), dimensions=3)
+
+    shutil.unpack_archive(FROZEN / "fce47ab1/own-store.tar.xz", tmp_path)
+    plain = UsersStore(tmp_path / "store/store.db")
+    with stratalog.Ingest.open(tmp_path / "log") as ingest:
+        with pytest.raises(stratalog.errors.InvalidArgumentError, match="another model"):
+            with_model("second").embed_query("text")
+        assert "pass the embed" in refusal(ingest, plain)
+        with ingest.feed(with_model("first"), "cursor"):
+            wait_until(lambda: plain.positions()[LABEL].endswith(":model-1"))
+        assert "another model" in refusal(ingest, with_model("second"))
+        fill(ingest, with_model("first"), "zenith")
+        assert len(plain.query("select * from items where id in ('0', '1', '2')")) == 6
+    assert plain.positions()[LABEL].endswith(":model-1")
 
 
 def test_cursors_still_wait_for_their_deletions(tmp_path):

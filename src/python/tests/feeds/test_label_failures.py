@@ -1,4 +1,4 @@
-"""A failure to read a table's label is not taken for a table without one, unless the store refuses the label's ID."""
+"""A failure to read a table's label is not taken for a table without one, and a store may refuse the label's ID."""
 
 import itertools
 import threading
@@ -55,10 +55,10 @@ def check_feed_waits_and_is_refused(ingest, store, is_up):
 
 @pytest.mark.parametrize("other", [None, "second"])
 @pytest.mark.parametrize("error", [RuntimeError, PermanentError, TimeoutError])
-def test_feed_waits_until_an_own_store_can_read_its_label(ingest, plain, other, error):
+@pytest.mark.parametrize("reads_other_ids", [True, False])
+def test_feed_waits_until_an_own_store_can_read_its_label(ingest, plain, other, error, reads_other_ids):
     def fail(ids):
-        # Unlike the other errors, a timeout is no refusal even if it strikes only the label.
-        if not is_up.is_set() and (error is not TimeoutError or ids == [LABEL]):
+        if not is_up.is_set() and (ids == [LABEL] or not reads_other_ids):
             raise error("the database is down")
 
     is_up, plain.before_read = threading.Event(), fail
@@ -98,15 +98,29 @@ def test_reads_that_fail_in_turns_do_not_hide_the_label(ingest, plain, other, ou
     assert not plain.rows.get(str(new.id))
 
 
-@pytest.mark.parametrize("error", [RuntimeError, TimeoutError])
-def test_search_is_not_let_through_by_a_failed_read(plain, error):
-    def fail_once(ids):
-        plain.before_read = lambda ids: None
+@pytest.mark.parametrize("error", [RuntimeError, PermanentError, TimeoutError])
+def test_search_is_not_let_through_by_failed_reads(plain, error):
+    def fail(ids):
         raise error("the database is down")
 
-    plain.before_read = fail_once
-    with pytest.raises(InvalidArgumentError, match="which model|another model"):
-        with_model(plain, "second").embed_query("text")
+    store, plain.before_read = with_model(plain, "second"), fail
+    for _ in range(20):
+        with pytest.raises(InvalidArgumentError, match="which model.*the database is down"):
+            store.embed_query("text")
+    plain.before_read = lambda ids: None
+    with pytest.raises(InvalidArgumentError, match="another model"):
+        store.embed_query("text")
+
+
+def test_store_without_a_model_need_not_read_the_collection_of_its_label(ingest, caplog):
+    def fail(ids):
+        raise KeyError("no such index")
+
+    store = Memory(Unreliable)
+    store.before_read = fail
+    fill(ingest, store)
+    assert store.rows[str(ingest.collection("acme").id)].keys() == set("012")
+    assert caplog.text == ""
 
 
 class Integers(Rows):
@@ -131,9 +145,21 @@ def test_store_that_refuses_the_id_is_fed_without_a_failure(ingest, caplog):
     assert caplog.text == ""
 
 
-def test_store_that_refuses_the_id_is_fed_and_searched_with_a_model(ingest):
+def test_store_that_refuses_the_id_is_fed_and_searched_with_a_model(ingest, caplog):
     store = Exclusive()
     for tenant in ("acme", "zenith"):
         fill(ingest, with_model(store, "first"), tenant)
         assert store.rows[str(ingest.collection(tenant).id)].keys() == set("012")
     assert len(with_model(store, "first").embed_query("text")) == 3
+    with pytest.raises(InvalidArgumentError, match="another model"):
+        with_model(store, "second").embed_query("text")
+    assert caplog.text == ""
+
+
+@pytest.mark.parametrize("other", [None, "second"])
+def test_store_that_refuses_the_id_knows_its_model_after_a_purge(ingest, other):
+    fill(ingest, with_model(store := Exclusive(), "first"))
+    ingest.collection("acme").purge_consumed()
+    with pytest.raises(InvalidArgumentError, match="pass the embed"):
+        fill(ingest, with_model(store, other), "zenith")
+    assert not store.rows.get(str(ingest.collection("zenith").id))

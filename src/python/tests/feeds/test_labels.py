@@ -164,6 +164,28 @@ def test_standby_that_does_not_suit_the_table_leaves_the_lease_to_another(pipeli
     assert {match.id for match in store.search("acme", "text")} == {"a", "b"}
 
 
+@pytest.mark.parametrize("log", ["service"])
+def test_standby_recognizes_an_own_store_that_has_a_model(pipeline):
+    def store():
+        return WithEmbeddings(plain, model("first", dimensions=3), dimensions=3)
+
+    def append(id):
+        return first.collection("acme").append([{"id": id, "document": "text"}])[-1]
+
+    plain = Memory()
+    with pipeline.open_log() as first, pipeline.open_log() as second:
+        with first.feed(store(), "cursor") as holder:
+            holder.wait_for("acme", append("a"), TIMEOUT)
+            label = wait_until(lambda: ":model-" in plain.saved[LABEL] and plain.saved[LABEL])
+            standby = second.feed(store(), "cursor")
+            # The standby asks for a new label. If it missed that twice, it would end.
+            wait_until(lambda: plain.saved[LABEL] != label)
+            standby.wait_for("acme", append("b"), TIMEOUT)
+        with standby:
+            standby.wait_for("acme", append("c"), TIMEOUT)
+    assert plain.saved[LABEL].endswith(":model-1")
+
+
 def test_refused_feed_leaves_no_cursor(create, ingest):
     fill(ingest, create(embed=model("first")))
     with pytest.raises(InvalidArgumentError, match="another model"):
@@ -249,10 +271,12 @@ def test_model_that_refuses_the_sentence_makes_no_dead_letter(create, ingest):
     assert "the key is invalid" in failure(ingest, create(embed=refuse))
 
 
-def test_own_store_may_allow_one_block_at_a_time_and_only_numeric_ids(ingest, caplog):
-    class Numeric(Rows):
+def test_own_store_may_allow_one_block_at_a_time_and_only_its_own_ids(ingest, caplog):
+    class Digits(Rows):
         def key(self, id):
-            return str(int(id.partition("#")[0])) + "".join(id.partition("#")[1:])
+            if len(id) != 1:
+                raise ValueError("expected one digit")
+            return id
 
     class Exclusive(Memory):
         lock = threading.Lock()
@@ -261,7 +285,7 @@ def test_own_store_may_allow_one_block_at_a_time_and_only_numeric_ids(ingest, ca
         def open(self, collection):
             assert self.lock.acquire(timeout=TIMEOUT)
             try:
-                yield Numeric(self, collection)
+                yield Digits(self, collection)
             finally:
                 self.lock.release()
 

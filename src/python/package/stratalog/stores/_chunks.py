@@ -76,9 +76,6 @@ def check_keys(record: LogRecord) -> None:
 class Vectors(Protocol):
     """What a block needs from the model."""
 
-    def note_read(self, id: str) -> None:
-        """Learn of an ID that the store has read without a failure."""
-
     def check(self, changes: Changes) -> None:
         """Raise an exception if this store must not make the changes to its table."""
 
@@ -169,8 +166,6 @@ class ChunkedCollection:
         for row in rows:
             if not isinstance(row, Row):
                 raise InvalidArgumentError(f"read has returned a {type(row)}; return a stratalog.Row")
-        if wanted:
-            self._vectors.note_read(wanted[0])
         return rows
 
     def _chunks(self, document: str) -> list[str]:

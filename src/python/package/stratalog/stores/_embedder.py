@@ -101,8 +101,8 @@ class Embedder:
     def open(self, collection: str) -> Iterator[StoredCollection]:
         process = self._process
         if collection == LABEL:
-            with process.label.store_lock, self._table.open(collection) as stored:
-                yield _LabelCollection(stored)
+            with process.label.open() as stored:
+                yield stored
             return
         process.label.read()
         vectors = _BlockVectors(process, collection)
@@ -145,9 +145,6 @@ class _BlockVectors:
         self._collection = collection
         self.texts: list[str] = []
         """The texts whose vectors the block has received."""
-
-    def note_read(self, id: str) -> None:
-        self._process.label.reader.accepted_id = id
 
     def check(self, changes: Changes) -> None:
         label = self._process.label
@@ -193,8 +190,6 @@ class _EmbeddingCollection:
 
     def read(self, ids: list[str], /) -> Iterable[Row]:
         rows = list(self._stored.read(ids))
-        if ids:
-            self._vectors.note_read(ids[0])
         self._known |= dict.fromkeys(ids) | {row.id: row for row in rows if isinstance(row, Row)}
         return rows
 
@@ -223,22 +218,3 @@ class _EmbeddingCollection:
         changed = {id: document for id, document in documents.items() if id not in embeddings}
         vectors = self._vectors.embed(changed.values())
         return embeddings | {id: vectors[document] for id, document in changed.items()}
-
-
-class _LabelCollection:
-    """The collection that labels the store, without the row that would make the feed ask for a model."""
-
-    def __init__(self, stored: StoredCollection) -> None:
-        self._stored = stored
-
-    def position(self) -> str | None:
-        return self._stored.position()
-
-    def read(self, ids: list[str], /) -> Iterable[Row]:
-        return []
-
-    def write(self, changes: Changes, position: str, /) -> None:
-        return self._stored.write(changes, position)
-
-    def erase(self) -> None:
-        return self._stored.erase()

@@ -61,7 +61,7 @@ class WithEmbeddings:
 
         Raises:
             InvalidArgumentError: The table was filled with another model, or with or without ``split`` unlike this store. For a store of your own,
-                that is known only once a feed with ``embed`` has written to it.
+                that is known only once a feed with ``embed`` has written to it. Or the row that records the model cannot be read.
         """
         return self._embedder.embed_query(text)
 

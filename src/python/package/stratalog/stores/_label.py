@@ -17,18 +17,18 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
-from contextlib import AbstractContextManager, suppress
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 import numpy as np
 
 from ..errors import InvalidArgumentError, PermanentError
-from ..rows import Changes, Row
+from ..rows import Row
 from ._arguments import Vector
 from ._chunks import ID, chunk_id, chunk_number, head_id, is_head
-from ._label_reader import LabelReader, UnclearError, read_row
+from ._label_row import LabelCollection, Open, read_label, write_label
 from ._model_calls import PATIENCE_SECONDS
-from ._protocol import LABEL, Store, StoredCollection, finish
+from ._protocol import LABEL, Store, StoredCollection
 
 _SENTENCE = "A quiet harbor stores 42 barrels of Käse, café and tea."
 _MAX_DEVIATION = 0.3
@@ -49,7 +49,7 @@ class Table(NamedTuple):
     """A store as it is beneath its model."""
 
     name: Callable[[], str]
-    open: Callable[[str], AbstractContextManager[StoredCollection]]
+    open: Open
     positions: Callable[[], Mapping[str, str]]
     find_ids: Callable[[str], list[str]]
     """Returns IDs that some rows or documents of a collection may have."""
@@ -75,8 +75,7 @@ class Label:
         self._table = table
         self._embed = embed
         self._is_split = is_split
-        self.reader = LabelReader(table.open, may_refuse_ids=table.may_refuse_ids)
-        self.store_lock = threading.Lock()
+        self._store_lock = threading.Lock()
         """Held while a thread has the label's collection open, or looks for a document."""
         self._sample: Sample | Exception | None = None
         self._read_at = -math.inf
@@ -108,16 +107,12 @@ class Label:
         now = time.monotonic()
         if (self._is_accepted or isinstance(self._sample, Sample)) and now < self._read_at + _FRESH_SECONDS:
             return
-        with self.store_lock:
+        with self._store_lock:
             if now <= self._read_at:
                 return
             self._read_at = time.monotonic()
             try:
-                row = self.reader.read()
-            except UnclearError as error:
-                if not self.is_known:
-                    self._sample = self._sample_a_document() or error
-                return
+                row = self._read_row()
             except Exception as error:  # noqa: BLE001 - The next check raises it.
                 if not self._has_label:
                     self._sample, self._is_accepted = error, False
@@ -126,6 +121,17 @@ class Label:
                 self._sample, self._is_accepted = _decode(row), False
             elif not self._is_accepted:
                 self._sample = self._sample_a_document()
+
+    @contextmanager
+    def open(self) -> Iterator[StoredCollection]:
+        """Open the label's collection for the feed, whose next write gives the row of an earlier release its suffix."""
+        with self._store_lock:
+            row = None
+            if self._table.may_refuse_ids:
+                with suppress(Exception):  # The next batch reads the row again, and reports a failure.
+                    row = self._read_row()
+            with self._table.open(LABEL) as stored:
+                yield LabelCollection(stored, None if row is None else row.id)
 
     def forget_empty_collections(self) -> None:
         """Look into every collection again, because ``find_ids`` may now find more."""
@@ -142,9 +148,6 @@ class Label:
 
     def find_other_model(self, *, is_feed: bool) -> str | None:
         """Compare the table with the model. A search may embed its queries for the producers' vectors."""
-        # Only a feed learns which IDs a store accepts, so a search would wait for ever.
-        if not is_feed and isinstance(self._sample, UnclearError):
-            return None
         sample = self._known_sample()
         if is_feed and (refusal := self.find_other_layout()):
             return refusal
@@ -170,24 +173,23 @@ class Label:
         call, _ = self._calls.get(_SENTENCE, (None, 0))
         if call is None or not call.done() or call.exception():
             return
-        with self.store_lock:
+        with self._store_lock:
             if not self._is_accepted:
                 return
             row = _encode(Sample(_SENTENCE, call.result(), self._is_split))
             try:
-                with self._table.open(LABEL) as stored:
-                    # Only the feed can give the label a position.
-                    if (position := stored.position()) is None:
-                        return
-                    if (found := read_row(stored, LABEL)) is None:
-                        finish(stored.write, Changes([row], []), position)
+                written = write_label(self._table.open, row, may_refuse_ids=self._table.may_refuse_ids)
             except Exception:
                 self._write_after = time.monotonic() + _WRITE_PAUSE_SECONDS
                 logger.warning(
                     "cannot record the model in %s, and will try again", self._table.name(), exc_info=True
                 )
             else:
-                self._sample, self._is_accepted = _decode(found or row), False
+                if written is not None:
+                    self._sample, self._is_accepted = _decode(written), False
+
+    def _read_row(self) -> Row | None:
+        return read_label(self._table.open, may_refuse_ids=self._table.may_refuse_ids)
 
     def _known_sample(self) -> Sample | None:
         if isinstance(sample := self._sample, Exception):
@@ -274,9 +276,9 @@ class Label:
         return bool(np.linalg.norm(stored - own) <= _MAX_DEVIATION * np.linalg.norm(stored))
 
 
-def find_missing_model(store: Store, reader: LabelReader) -> str | None:
+def find_missing_model(store: Store, *, may_refuse_ids: bool) -> str | None:
     """Return the reason to refuse a store without a model whose table has one. A store with a model hides the label's row."""
-    if reader.read() is None:
+    if read_label(store.open, may_refuse_ids=may_refuse_ids) is None:
         return None
     return f"a model has computed the embeddings in {store!r:.200}; pass the embed that has filled it, {_NEW_TABLE}"
 

@@ -23,7 +23,6 @@ from ._arguments import Vector, positive_integer, to_vector
 from ._chunks import ID, Split, chunk_number, own_metadata
 from ._embedder import Embedder
 from ._label import Table, find_missing_model
-from ._label_reader import LabelReader
 from ._model import Embed, Model
 from ._protocol import StoredCollection
 
@@ -183,7 +182,7 @@ class VectorStore(ABC):
             refusal = self._embedder.find_refusal()
         else:
             with suppress(Exception):
-                refusal = find_missing_model(self, LabelReader(self.open, may_refuse_ids=False))
+                refusal = find_missing_model(self, may_refuse_ids=False)
         if refusal:
             raise InvalidArgumentError(refusal)
 
