@@ -243,6 +243,7 @@ fn feeds() -> Vec<Table> {
         ("Ten single records for each tenant, against direct writes", "ten"),
         ("One record for each of three times as many", "one"),
         ("The same, with a model whose calls take 50 ms", "embed"),
+        ("The delay of a lone record, against a direct write", "light"),
         ("A backlog, against a bulk load", "backlog"),
         ("`search` in 24,000 rows, against the database's query", "search"),
     ];

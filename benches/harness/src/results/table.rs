@@ -113,10 +113,10 @@ impl Table {
         engines.iter().fold(self, |table, (heading, engine)| table.column(heading, cell(engine)))
     }
 
-    /// Returns the table and a line with its sources. An empty row or column is an error, because it could hide a loss.
+    /// Returns the table and a line with its sources. A missing run, row or column is an error, because it could hide a loss.
     pub(super) fn render(&self, runs: &Runs) -> Result<String> {
         if let Some(name) = self.runs.iter().find(|name| !runs.contains(name)) {
-            return Ok(format!("*No figures are published. `benches/run {name}` measures them.*"));
+            bail!("the comparison {name} has no data; run `benches/run {name}`");
         }
         let workloads: Vec<_> = runs.workloads(self.runs).collect();
         let row = |name| Vec::from_iter(self.columns.iter().map(|(_, cell)| cell.render(&workloads, name)));
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn comparison_without_a_run_names_its_command() {
         let table = Table::new("test", &["run", "absent"], "Unit", &[]);
-        assert!(render(&table, &[]).unwrap().contains("`benches/run absent`"));
+        assert!(render(&table, &[]).unwrap_err().to_string().contains("`benches/run absent`"));
     }
 
     #[test]
