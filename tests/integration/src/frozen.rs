@@ -78,6 +78,7 @@ fn files_are_unchanged() {
         (path("ca9fb172"), 3739925318),
         (path("65785d97"), 200373061),
         (path("fce47ab1"), 1280979848),
+        (path("4a5c8317"), 3562039406),
         (crate::golden::directory(""), 1994388437),
     ] {
         let mut hasher = crc32fast::Hasher::new();

@@ -165,22 +165,23 @@ def test_store_with_the_old_form_of_positions_is_continued(pipeline):
     assert {key: {field: row[field] for field in fields} for key, row in rows.items()} == pipeline.model
 
 
-def test_model_of_a_users_store_is_still_known(tmp_path):
+@pytest.mark.parametrize(("release", "suffix"), [("fce47ab1", ":model-1"), ("4a5c8317", ":model-2")])
+def test_model_of_a_users_store_is_still_known(tmp_path, release, suffix):
     def with_model(name):
         return WithEmbeddings(plain, model(name, dimensions=3), dimensions=3)
 
-    shutil.unpack_archive(FROZEN / "fce47ab1/own-store.tar.xz", tmp_path)
+    shutil.unpack_archive(FROZEN / release / "own-store.tar.xz", tmp_path)
     plain = UsersStore(tmp_path / "store/store.db")
     with stratalog.Ingest.open(tmp_path / "log") as ingest:
         with pytest.raises(stratalog.errors.InvalidArgumentError, match="another model"):
             with_model("second").embed_query("text")
         assert "pass the embed" in refusal(ingest, plain)
         with ingest.feed(with_model("first"), "cursor"):
-            wait_until(lambda: plain.positions()[LABEL].endswith(":model-1"))
+            wait_until(lambda: plain.positions()[LABEL].endswith(suffix))
         assert "another model" in refusal(ingest, with_model("second"))
         fill(ingest, with_model("first"), "zenith")
         assert len(plain.query("select * from items where id in ('0', '1', '2')")) == 6
-    assert plain.positions()[LABEL].endswith(":model-1")
+    assert plain.positions()[LABEL].endswith(suffix)
 
 
 def test_cursors_still_wait_for_their_deletions(tmp_path):
