@@ -123,6 +123,38 @@ def test_store_without_a_model_need_not_read_the_collection_of_its_label(ingest,
     assert caplog.text == ""
 
 
+@pytest.mark.parametrize("other", [None, "second"])
+@pytest.mark.parametrize("split", [None, str.split])
+def test_outage_after_the_first_rows_leaves_the_table_with_its_label(ingest, other, split):
+    def fail(ids):
+        if plain.rows.get(str(ingest.collection("acme").id)):
+            raise RuntimeError("the database is down")
+
+    plain = Memory(Unreliable)
+    plain.before_read = fail
+    fill(ingest, WithEmbeddings(plain, model("first", dimensions=3), dimensions=3, split=split))
+    plain.before_read = lambda ids: None
+    ingest.collection("acme").purge_consumed()
+    with pytest.raises(InvalidArgumentError, match="feed a new table"):
+        with_model(plain, "second").embed_query("text")
+    with pytest.raises(InvalidArgumentError, match="feed a new table"):
+        fill(ingest, with_model(plain, other), "zenith")
+
+
+def test_label_precedes_the_first_rows_although_the_database_was_down(ingest):
+    class Flaky(Rows):
+        def write(self, changes, position):
+            if changes.upserts and next(failures, False):
+                raise RuntimeError("the database is down")
+            written.extend(self.collection for _ in changes.upserts)
+            super().write(changes, position)
+
+    # Both IDs of the label fail, and then the batch.
+    failures, written = iter([True] * 3), []
+    fill(ingest, with_model(Memory(Flaky), "first"))
+    assert written == [LABEL, *[str(ingest.collection("acme").id)] * 3]
+
+
 class Integers(Rows):
     def key(self, id):
         return str(int(id))

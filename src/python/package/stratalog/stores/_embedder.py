@@ -83,8 +83,9 @@ class Embedder:
         threading.Thread(target=ask, name="stratalog-model", daemon=True).start()
         return answer.result() if wait([answer], _START_SECONDS).done else None
 
-    def write_label(self) -> None:
-        self._process.label.write()
+    @property
+    def label(self) -> Label:
+        return self._process.label
 
     def embed_query(self, text: str) -> Vector:
         label = self._process.label

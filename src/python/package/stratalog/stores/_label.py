@@ -3,7 +3,7 @@
 The collection that labels a store gets one row, with the embedding of a fixed sentence. For a table without that row, one of its
 documents is embedded again.
 
-The store is used only between blocks, because a store of the user's may allow one at a time. The model is used only within a block
+The store is used only between blocks, because a store of the user's may allow one at a time. The model is used only for a batch
 that writes rows, so that it never holds up an erasure.
 """
 
@@ -102,6 +102,11 @@ class Label:
     def is_empty(self) -> bool:
         return self._sample is None
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the next documents would be the table's first, so that ``write_first`` must precede them."""
+        return self.is_empty and time.monotonic() >= self._write_after
+
     def read(self) -> None:
         """Look at the table, unless what is known of it is recent. A failure is raised by the next check."""
         now = time.monotonic()
@@ -166,10 +171,26 @@ class Label:
             self._is_accepted |= self._sample is sample and not self.find_other_layout()
         return None
 
+    def write_first(self) -> None:
+        """Label an empty table, so that a crash or an outage cannot leave rows whose model is unknown."""
+        if not self.find_other_model(is_feed=True):
+            # The store may refuse the row. In an outage, the batch fails too, and its retry comes here again.
+            with suppress(Exception):
+                self._write()
+
     def write(self) -> None:
         """Label a table that a feed has accepted. After a failure, its documents keep speaking for it."""
         if not self._is_accepted or time.monotonic() < self._write_after:
             return
+        try:
+            self._write()
+        except Exception:
+            self._write_after = time.monotonic() + _WRITE_PAUSE_SECONDS
+            logger.warning(
+                "cannot record the model in %s, and will try again", self._table.name(), exc_info=True
+            )
+
+    def _write(self) -> None:
         call, _ = self._calls.get(_SENTENCE, (None, 0))
         if call is None or not call.done() or call.exception():
             return
@@ -177,16 +198,9 @@ class Label:
             if not self._is_accepted:
                 return
             row = _encode(Sample(_SENTENCE, call.result(), self._is_split))
-            try:
-                written = write_label(self._table.open, row, may_refuse_ids=self._table.may_refuse_ids)
-            except Exception:
-                self._write_after = time.monotonic() + _WRITE_PAUSE_SECONDS
-                logger.warning(
-                    "cannot record the model in %s, and will try again", self._table.name(), exc_info=True
-                )
-            else:
-                if written is not None:
-                    self._sample, self._is_accepted = _decode(written), False
+            written = write_label(self._table.open, row, may_refuse_ids=self._table.may_refuse_ids)
+            if written is not None:
+                self._sample, self._is_accepted = _decode(written), False
 
     def _read_row(self) -> Row | None:
         return read_label(self._table.open, may_refuse_ids=self._table.may_refuse_ids)
