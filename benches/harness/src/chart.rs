@@ -138,16 +138,19 @@ fn curves<'a>(workloads: &[&'a WorkloadStats], cache: Cache) -> Vec<Curve<'a>> {
 }
 
 fn draw_curves(area: &DrawingArea<SVGBackend<'_>, Shift>, title: &str, curves: Vec<Curve<'_>>) -> Result<()> {
+    let points = || curves.iter().flat_map(|(_, points)| points);
     let sizes = RECOVERY_MEBIBYTES.map(|mebibytes| mebibytes as f64);
-    let [smallest, .., largest] = sizes;
-    let times = curves.iter().flat_map(|(_, points)| points).map(|(_, millis)| *millis);
+    let [smallest, ..] = sizes;
+    let largest = points().map(|(size, _)| *size).fold(smallest, f64::max);
+    let sizes = Vec::from_iter(sizes.into_iter().filter(|size| *size <= largest));
+    let times = points().map(|(_, millis)| *millis);
     let mut chart = ChartBuilder::on(area)
         .caption(title, heading_font())
         .margin(12)
         .x_label_area_size(44)
         .y_label_area_size(64)
         .build_cartesian_2d(
-            (0.8 * smallest..1.25 * largest).log_scale().with_key_points(sizes.to_vec()),
+            (0.8 * smallest..1.25 * largest).log_scale().with_key_points(sizes),
             0.0..1.1 * times.fold(0.0, f64::max),
         )?;
     chart

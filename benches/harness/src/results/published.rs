@@ -125,7 +125,7 @@ fn appends() -> Vec<Table> {
         Table::new("buffered", &["buffered"], "Records/s", BUFFERED)
             .each(UNSYNCED, rate)
             .column("Ratio", BEST),
-        Table::new("buffered-latency", &["buffered"], "p50 / p99 / p99.9, ms", &BUFFERED[1..])
+        Table::new("buffered-latency", &["buffered"], "p50 / p99 / p99.9, ms", BUFFERED)
             .each(UNSYNCED, |engine| Medians(engine, &[P50Micros, P99Micros, P999Micros])),
         Table::new("queues", &["queues"], "Records/s", QUEUES)
             .each(&[("stratalog", LOG), ("mrecordlog, default", "mrecordlog")], rate)
@@ -270,6 +270,7 @@ fn chroma() -> Vec<Table> {
         ("Their acknowledgement, p50", "Acknowledgement of a single add, p50 (ms)"),
         ("Their acknowledgement, p99", "Acknowledgement of a single add, p99 (ms)"),
         ("Batches of 100, rate", "Batches of 100, until applied (records/s)"),
+        ("Import in batches of 100, rate", "Import in batches of 100, until applied (records/s)"),
         ("Import in batches of 1,000, rate", "Import in batches of 1000, until applied (records/s)"),
         ("Query, p50", "Query, p50 (ms)"),
         ("An add and then a query, p50", "Add, then query, p50 (ms)"),
@@ -278,7 +279,7 @@ fn chroma() -> Vec<Table> {
         EMBEDDED[0],
         ("The same from eight processes", "Single adds from eight processes, until applied (records/s)"),
         EMBEDDED[3],
-        EMBEDDED[5],
+        EMBEDDED[6],
         ("Slowest query during an import", "Worst query during the import (ms)"),
     ];
     const DISK: Names = &[("After the load", "After the load (MiB)"), ("After a week", "After a week (MiB)")];
