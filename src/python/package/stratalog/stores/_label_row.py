@@ -20,7 +20,7 @@ _SUFFIXES = {LABEL: ":model-1", "2147483647": ":model-2"}
 
 
 def read_label(open: Open, *, may_refuse_ids: bool) -> Row | None:
-    """Return the row, if the table has one. Any exception is an outage."""
+    """Return the row, if the table has one. This raises an exception only for an outage."""
     may_be_refusal = False
     try:
         with open(LABEL) as stored:

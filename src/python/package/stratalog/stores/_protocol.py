@@ -28,7 +28,7 @@ class Store(Protocol):
     text of at most 62 ASCII characters, which the store must not interpret. Keep it with the rows, so that whatever loses
     or restores them does the same to it. A position can have no rows: one marks each deleted collection, and that of a reserved
     ID labels the store. The feed also reads one row of that collection, which names the model of a store that has one.
-    That row's ID is a UUID, or a number if the store refuses that with any exception but ``ConnectionError`` or ``TimeoutError``.
+    That row's ID is a UUID, or a number if writing that fails. Do not refuse an ID with ``ConnectionError`` or ``TimeoutError``.
 
     For each batch, the feed calls ``check`` with each record, ``read`` with their IDs, ``position``, and then ``write``.
     ``stratalog.testing.check_store`` tests a store against this contract.
