@@ -62,7 +62,7 @@ const BEFORE_DELETE: &str = number_deletions!("array[$4::uuid]");
 const BEFORE_RESET: &str = number_deletions!("array(select id from collections order by id)");
 
 /// Creating a cursor takes the same lock.
-const LOCK: &str = "select id from lock_collection($1)";
+pub(crate) const LOCK: &str = "select id from lock_collection($1)";
 const LOCK_ALL: &str = "select id from collections where id = any($1) order by id for no key update";
 
 /// Whether a deletion of the collection `target` waits for a cursor. The schema's functions know only of those that are log-wide,

@@ -9,6 +9,7 @@ use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use uuid::Uuid;
 
 use super::batch::{Part, QueuedBatch};
+use super::none_written;
 use crate::payload::{self, TARGET_ROW_BYTES};
 use crate::query::{Param, Query, params, to_bigint, uuid};
 
@@ -47,11 +48,15 @@ pub(super) fn query(
         uuid(known.0),
         to_bigint(known.1.0)
     ];
-    Query {
+    let query = Query {
         extra_timeout: Duration::from_secs(size as u64 / BYTES_PER_SECOND),
         tokens: batches().map(|batch| batch.cancellation.clone()).collect(),
         is_shared: group.len() > 1,
         ..Query::write(APPEND, params)
+    };
+    match batches().next().and_then(|batch| batch.none_written.as_ref()) {
+        Some((ids, since)) => none_written::add_to(query, group[0].id, ids, *since),
+        None => query,
     }
 }
 

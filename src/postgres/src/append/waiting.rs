@@ -123,7 +123,7 @@ impl Needs {
     fn of_next_part(queue: &VecDeque<QueuedBatch>, max_bytes: usize, now: Instant) -> Option<Needs> {
         let mut each = queue.iter().map(|batch| Needs {
             batches: 1,
-            bytes: batch.records.len(),
+            bytes: if batch.none_written.is_some() { MAX_GROUP_BYTES + 1 } else { batch.records.len() },
             first_deadline: batch.deadline,
             last_deadline: batch.deadline,
             time_left: batch.commit_deadline().saturating_duration_since(now).min(AMPLE_TIME),

@@ -31,6 +31,7 @@ mod retention;
 mod schema;
 mod servers;
 mod service;
+mod squash;
 mod support;
 mod tenants;
 mod upgrades;

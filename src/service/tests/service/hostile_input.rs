@@ -217,7 +217,8 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
     for (n, id) in EXTREMES.into_iter().flat_map(|n| [(n, &populated), (n, &empty)]) {
         let submit =
             |collection| v1::SubmitRequest { collection, operations: vec![record(1)], ..Default::default() };
-        let none_written = v1::NoneWritten { ids: vec!["a".into()], since: n };
+        let none_written =
+            v1::NoneWritten { ids: vec!["a".into()], since: n, since_seq_id: (n % 2 == 1).then_some(n) };
         for condition in [Condition::NextLogOffset(n), Condition::NoneWritten(none_written)] {
             let request = v1::SubmitRequest { condition: Some(condition), ..submit(id.clone()) };
             assert_handled(client.submit(request).await);

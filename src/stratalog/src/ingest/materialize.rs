@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{iter, mem};
 
 use super::record::{
-    Embedding, LogRecord, Metadata, MetadataValue, MetadataView, Operation, RecordView, ValueView,
+    Embedding, LogRecord, MAX_PAYLOAD_BYTES, Metadata, MetadataValue, MetadataView, Operation,
+    OperationRecord, OperationRef, RecordView, ValueView, encoded_bytes,
 };
 use crate::{ConsumeError, Error, Result, SeqId};
 
@@ -30,13 +31,13 @@ pub struct Row {
 }
 
 impl Row {
-    fn empty(id: &str) -> Row {
+    pub(super) fn empty(id: &str) -> Row {
         let (id, metadata) = (id.to_owned(), Metadata::new());
         Row { id, seq_id: SeqId(0), embedding: None, document: None, uri: None, metadata }
     }
 
     /// Replaces the fields that a record has.
-    fn update(&mut self, LogRecord { seq_id, record, .. }: &LogRecord) {
+    pub(super) fn update(&mut self, LogRecord { seq_id, record, .. }: &LogRecord) {
         self.seq_id = *seq_id;
         if let Some(embedding) = record.embedding() {
             self.embedding = Some(embedding.to_embedding());
@@ -52,7 +53,26 @@ impl Row {
         }
     }
 
-    fn merge_metadata(&mut self, changes: &MetadataView<'_>) {
+    /// Returns a record that has all fields of the row.
+    pub(super) fn into_record(self, operation: Operation) -> OperationRecord {
+        let Row { id, embedding, document, uri, metadata, .. } = self;
+        let encoding = embedding.as_ref().map(Embedding::encoding);
+        let metadata = (!metadata.is_empty()).then_some(metadata);
+        OperationRecord { id, operation, encoding, embedding, document, uri, metadata }
+    }
+
+    /// Returns the size of a record that has all fields, or the largest size if no record can have them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encoded_bytes(&self) -> usize {
+        let mut record = OperationRef::new(Operation::Add, &self.id);
+        (record.document, record.uri, record.metadata) =
+            (self.document.as_deref(), self.uri.as_deref(), Some(&self.metadata));
+        let record = self.embedding.as_ref().map_or(record, |embedding| record.embedding(embedding.into()));
+        encoded_bytes(&record).unwrap_or(MAX_PAYLOAD_BYTES)
+    }
+
+    pub(super) fn merge_metadata(&mut self, changes: &MetadataView<'_>) {
         // `Metadata::set` takes linear time, and a record can have thousands of keys.
         let patch = MetadataPatch::new(changes);
         let mut entries: BTreeMap<_, _> =
@@ -60,6 +80,12 @@ impl Row {
         entries.extend(patch.values.into_iter().map(|(key, value)| (key.to_owned(), value.to_value())));
         self.metadata = Metadata::from_entries_unchecked(entries.into_iter().collect());
     }
+}
+
+/// Returns the upsert that has all fields of a row.
+#[must_use]
+pub fn row_as_upsert(row: Row) -> OperationRecord {
+    row.into_record(Operation::Upsert)
 }
 
 /// Returns whether two rows have the same document, URI and metadata. A store may return the keys in any order.

@@ -25,6 +25,10 @@ pub(super) enum Event {
     },
     /// Purges the records that the feed has consumed.
     Purge(usize),
+    /// Squashes a collection without waiting for the feed. Something can happen after its first batch.
+    Squash(usize, Meanwhile),
+    /// Makes a collection have a new version of one row, and keeps a second as it is.
+    Replace(usize, char, char),
     StartFeed,
     StopFeed,
     /// Makes something happen once the store has passed this many more points of its work on a collection.
@@ -48,6 +52,20 @@ pub(super) enum Event {
     Keep,
     /// Rebuilds each collection that has diverged.
     Rebuild,
+}
+
+/// What happens during a squash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Meanwhile {
+    Nothing,
+    Crash,
+    Upsert(char),
+    DeleteRow(char),
+    Delete,
+    /// The last collection becomes a fork of the one that is being squashed.
+    Fork,
+    BackUpLog,
+    BackUpStore,
 }
 
 /// The records of a batch that changes nothing.
@@ -92,7 +110,7 @@ impl History {
             DeleteRow(0, 'x'),
             Upsert(1, 'z'),
         ];
-        const EVENTS: [Event; 16] = [
+        const EVENTS: [Event; 17] = [
             Upsert(0, 'z'),
             Upsert(1, 'x'),
             AppendBad(0),
@@ -100,6 +118,7 @@ impl History {
             Delete(1),
             Fork { source: 0, target: 2 },
             Purge(0),
+            Squash(0, Meanwhile::Nothing),
             StopFeed,
             BackUpStore,
             RestoreStore,
@@ -159,6 +178,10 @@ impl History {
             }
         }
         for _ in 0..rng.usize(..=3) {
+            let event = squash_or_replace(&mut rng);
+            events.insert(rng.usize(events.len() / 4..=events.len()), event);
+        }
+        for _ in 0..rng.usize(..=3) {
             let at = rng.usize(events.len() / 3..=events.len());
             let (backup, fault) = match rng.u8(..10) {
                 0..=3 => (Event::BackUpLog, Event::RestoreLog),
@@ -208,6 +231,22 @@ fn ordinary_event(rng: &mut Rng) -> Event {
         37 | 38 => interrupt(rng, Interruption::Kill),
         _ => interrupt(rng, Interruption::BackUpStore),
     }
+}
+
+fn squash_or_replace(rng: &mut Rng) -> Event {
+    let (index, id) = (collection(rng), rng.char('x'..='z'));
+    let meanwhile = match rng.u8(..16) {
+        0..=2 => return Event::Replace(index, id, rng.char('x'..='z')),
+        3 | 4 => Meanwhile::Crash,
+        5 => Meanwhile::Upsert(id),
+        6 => Meanwhile::DeleteRow(id),
+        7 => Meanwhile::Delete,
+        8 => Meanwhile::Fork,
+        9 => Meanwhile::BackUpLog,
+        10 => Meanwhile::BackUpStore,
+        _ => Meanwhile::Nothing,
+    };
+    Event::Squash(index, meanwhile)
 }
 
 fn interrupt(rng: &mut Rng, interruption: Interruption) -> Event {

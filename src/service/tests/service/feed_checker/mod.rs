@@ -2,7 +2,8 @@
 //!
 //! Without a fault of the log, the store must end equal to it, and nothing may diverge. With any faults, no row may be erased
 //! without a deletion or consent, a collection that differs must be listed, unless it was kept, and no deleted row may come
-//! back once the feed has followed its deletion, unless it was rebuilt.
+//! back once the feed has followed its deletion, unless it was rebuilt. A collection that a squash has left whole may be erased to
+//! be filled again, and never stops for its purged records.
 //!
 //! `SEED` sets the first random history, and `HISTORIES` their number.
 

@@ -24,6 +24,10 @@ pub(super) struct Model {
     /// Whether the collection is a fork whose source had purged records, so that no store can get them.
     pub(super) was_born_purged: bool,
     pub(super) is_kept: bool,
+    /// Whether the collection has the anchor of a `keep`, which a fork inherits.
+    pub(super) has_anchor: bool,
+    /// The last log offset that a squash has made superfluous.
+    pub(super) base: Option<u64>,
 }
 
 impl Model {
@@ -55,5 +59,15 @@ impl Model {
     pub(super) fn keep(&mut self, documents: impl IntoIterator<Item = String>) {
         self.documents.extend(documents);
         self.is_kept = true;
+        self.has_anchor = true;
+    }
+
+    /// Returns whether the log can fill a new store, after a purge through the log offset `purged`.
+    pub(super) fn has_history(&self, purged: u64) -> bool {
+        purged <= self.base.unwrap_or(self.last_deleted)
+    }
+
+    pub(super) fn is_whole(&self, purged: u64) -> bool {
+        self.has_history(purged) && !self.has_anchor
     }
 }

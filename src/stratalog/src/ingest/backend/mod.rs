@@ -32,7 +32,7 @@ use crate::ingest::status::{CollectionInfo, CollectionStatus, IngestStatus};
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
-pub use crate::log::metadata::attributes::{INCOMPLETE, MAX_STREAM_ATTRIBUTES};
+pub use crate::log::metadata::attributes::{BASE_PREFIX, INCOMPLETE, MAX_STREAM_ATTRIBUTES};
 pub use crate::log::metadata::cursors::{
     CHROMA_COMPACTION_CURSOR, CHROMA_CURSORS, CHROMA_RETENTION_CURSOR, log_wide_cursor_error,
     waiting_deletion_error,
@@ -113,9 +113,10 @@ impl BackendInfo {
 /// If it does not support `NoneWritten`, that condition is evaluated by reading the collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionSupport {
-    /// The backend checks `NextOffset` before [`Backend::submit`] returns.
+    /// The backend checks `NextOffset` before [`Backend::submit`] returns. With [`AppendOptions::after`], a deletion is a conflict too.
     OffsetOnSubmit,
-    /// The backend checks `NextOffset` when the batch is committed.
+    /// The backend checks `NextOffset` when the batch is committed. With [`AppendOptions::after`], it gets `NoneWritten` for the
+    /// records since the last read instead, and fails with [`Error::Conflict`] if those or a deletion may stand in the way.
     OffsetOnCommit,
     /// The backend evaluates every condition.
     All,
@@ -352,7 +353,7 @@ pub trait Backend: Send + Sync {
 
     /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.
     ///
-    /// The fork inherits the source's last deletion, and those of its cursors that are not log-wide. They start at its purge
+    /// The fork inherits the source's last deletion, the attributes that start with [`BASE_PREFIX`], and those of its cursors that are not log-wide. They start at its purge
     /// point, except that one before the source's purge point stays where it is, and [Chroma's](CHROMA_CURSORS) do not go back.
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset>;
 

@@ -6,6 +6,7 @@ use super::position::{Position, RecordId};
 use crate::ingest::backend::{PageRequest, read_status};
 use crate::ingest::handle::Ingest;
 use crate::ingest::notes::Note;
+use crate::ingest::rows::whole::Base;
 use crate::ingest::status::CollectionInfo;
 use crate::log::metadata::claims::ClaimedCursor;
 use crate::log::metadata::cursors::deletion_waits;
@@ -107,9 +108,14 @@ impl Extent {
         Ok(low)
     }
 
+    /// Returns the base that a squash has set, unless a purge or a deletion has passed it.
+    pub(super) fn base(&self, ingest: &Ingest) -> Result<Option<Base>> {
+        Base::find(&ingest.collection(self.id()), self.purged.offset.next()..self.last.offset.next())
+    }
+
     /// Fails unless the log can deliver the whole collection again.
-    pub(super) fn check_rebuildable(&self) -> Result<()> {
-        if self.is_purged() {
+    pub(super) fn check_rebuildable(&self, ingest: &Ingest) -> Result<()> {
+        if self.is_purged() && self.base(ingest)?.is_none() {
             return Err(Error::Invalid(format!(
                 "cannot rebuild collection {self}, because the log has purged some of its records; keep it instead, or, if you \
                  can load all of its documents again, delete it and then rebuild it"
@@ -157,6 +163,15 @@ impl Extent {
             }
             result => result.map(drop),
         }
+    }
+
+    /// Advances the cursor to the purge point if retention has passed it, but not the base. Returns whether it has.
+    pub(super) fn pass_squashed_records(&self, ingest: &Ingest, cursor: &str) -> Result<bool> {
+        let is_overrun = self.cursor.is_some_and(|cursor| cursor.offset < self.purged.offset);
+        if !is_overrun || self.has_waiting_deletion() || self.base(ingest)?.is_none() {
+            return Ok(false);
+        }
+        ClaimedCursor::new(ingest.any_log(), self.id(), cursor).advance(self.purged.seq_id).map(|_| true)
     }
 
     /// Returns whether each collection has the record that comes with it, or had it before a purge or a deletion.

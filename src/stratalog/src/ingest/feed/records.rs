@@ -7,12 +7,11 @@ use super::position::RecordId;
 use super::reports::Reports;
 use crate::batch::AppendOptions;
 use crate::ingest::handle::{Collection, Ingest};
-use crate::ingest::materialize::{Row, materialize};
-use crate::ingest::record::{Embedding, LogRecord, MetadataValue, Operation, OperationRecord};
+use crate::ingest::materialize::materialize;
+use crate::ingest::record::{LogRecord, MetadataValue, Operation, OperationRecord};
+use crate::ingest::rows::whole::{ANCHOR_ID, is_anchor};
 use crate::{CollectionKey, Condition, Error, ErrorKind, LogOffset, Result, StreamId};
 
-/// The ID of the record at which `keep` anchors a collection's rows.
-const ANCHOR_ID: &str = "stratalog:keep";
 /// The cursor that keeps an unread dead letter from being purged, and makes it count as lag.
 const REVIEW_CURSOR: &str = "review";
 /// The key of the metadata that marks a dead letter, and names its feed.
@@ -28,11 +27,6 @@ const MAX_CONFLICTS: u32 = 32;
 /// Returns whether any feed has appended the record to repeat a deletion that the log had lost.
 pub(super) fn is_repair(LogRecord { record, .. }: &LogRecord) -> bool {
     record.metadata().is_some_and(|metadata| metadata.get(REPAIR_KEY).is_some())
-}
-
-/// Returns whether any feed has appended the record as an anchor.
-pub(super) fn is_anchor(LogRecord { record, .. }: &LogRecord) -> bool {
-    record.id() == ANCHOR_ID && record.to_record() == OperationRecord::update(ANCHOR_ID)
 }
 
 /// Returns whether any feed has appended the record as a dead letter.
@@ -107,24 +101,14 @@ fn next_repairs(revived: &Revived, max_records: usize) -> Result<Vec<OperationRe
     for (id, newer) in revived {
         // The upsert is in the batch of its delete, so that no failure separates them. It may be large, and ends that batch.
         batch.push(OperationRecord::delete(id));
-        batch.extend(materialize(newer, [])?.upserts.into_iter().map(upsert));
+        batch.extend(
+            materialize(newer, [])?.upserts.into_iter().map(|row| row.into_record(Operation::Upsert)),
+        );
         if !newer.is_empty() || batch.len() + 2 > max_records {
             break;
         }
     }
     Ok(batch.into_iter().map(|record| record.metadata_entry(REPAIR_KEY, MetadataValue::Null)).collect())
-}
-
-fn upsert(Row { id, embedding, document, uri, metadata, .. }: Row) -> OperationRecord {
-    let encoding = embedding.as_ref().map(Embedding::encoding);
-    OperationRecord {
-        embedding,
-        encoding,
-        document,
-        uri,
-        metadata: Some(metadata),
-        ..OperationRecord::upsert(id)
-    }
 }
 
 /// The collection that receives the dead letters of a feed.

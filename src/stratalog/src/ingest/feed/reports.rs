@@ -57,6 +57,12 @@ impl Reports {
         self.warn_within(&self.erasures, extent.id(), &message);
     }
 
+    pub(super) fn refilled(&self, extent: &Extent) {
+        let message =
+            format!("has found that the store is behind a squash of collection {extent}, and fills it again");
+        self.warn_within(&self.erasures, extent.id(), &message);
+    }
+
     pub(super) fn kept(&self, extent: &Extent) {
         let message =
             format!("keeps the rows of collection {extent}, although the log has lost its newest records");

@@ -48,9 +48,9 @@ use crate::{
 /// ```
 #[derive(Debug, Clone)]
 pub struct Collection {
-    pub(super) ingest: Ingest,
+    pub(in crate::ingest) ingest: Ingest,
     id: StreamId,
-    pub(super) name: StreamName,
+    pub(in crate::ingest) name: StreamName,
     /// The stream of a named collection in a local log, which can tell cheaply whether the name is stored.
     local: Option<Stream>,
 }
@@ -63,7 +63,7 @@ impl Collection {
     }
 
     /// Returns the backend, unless it is closed or the collection's name is refused.
-    pub(super) fn backend(&self) -> Result<&dyn Backend> {
+    pub(in crate::ingest) fn backend(&self) -> Result<&dyn Backend> {
         self.name.check()?;
         self.ingest.backend()
     }
@@ -106,7 +106,11 @@ impl Collection {
             return Ok(Appended::default());
         }
         self.ingest.check_limits(batch)?;
-        self.ingest.await_async_appends()?;
+        // A batch with `after` has precedence, so the async appends would be waiting for it.
+        if options.after.is_none() {
+            self.ingest.await_async_appends()?;
+            self.ingest.0.precedence.give_way(id);
+        }
         self.check_writable()?;
         let hub = &self.ingest.0.hub;
         condition::enforce(backend, id, options, |options| {
@@ -164,7 +168,8 @@ impl Collection {
         self.check_writable()?;
         let queue = &self.ingest.0.async_appends;
         let reads_log = matches!(options.condition, Some(Condition::NoneWritten { .. }));
-        if let Some(log) = self.ingest.log().filter(|_| !reads_log && queue.is_idle()) {
+        let must_wait = reads_log || !queue.is_idle() || self.ingest.0.precedence.is_held(self.id);
+        if let Some(log) = self.ingest.log().filter(|_| !must_wait) {
             let stream = if let Some(stream) = &self.local { stream } else { &log.stream(self.id) };
             let pending = stream.append_async_as(&batch, &options);
             return Ok(PendingAppend::new(pending));
@@ -227,6 +232,9 @@ impl Collection {
         }
         self.ingest.check_limits(batch)?;
         self.check_writable()?;
+        if !options.fail_if_full {
+            self.ingest.0.precedence.give_way(id);
+        }
         // A conflict must be detected and retried before returning, or later batches could overtake this one.
         let must_wait = backend.info().conditions == ConditionSupport::OffsetOnCommit
             && matches!(options.condition, Some(Condition::NoneWritten { .. }));
@@ -426,7 +434,7 @@ impl Collection {
 
     /// Durably stores a small value with the collection. See [`Stream::set_attribute`] for its limits.
     ///
-    /// The collection does not need to have records. Attributes never block a purge, are not inherited by
+    /// The collection does not need to have records. Your attributes never block a purge, are not inherited by
     /// forks, and are deleted with their collection.
     pub fn set_attribute(&self, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
         self.store_name()?;

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 mod collection;
 mod cursor;
 mod options;
+mod precedence;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use admin::IngestAdmin;
 pub use collection::{Collection, LogRecords};
 pub use cursor::CollectionCursor;
 pub use options::IngestOptions;
+use precedence::Precedence;
 
 use super::backend::{Backend, LocalBackend, RemoteLog, StatusCache};
 use super::board::Board;
@@ -78,6 +80,7 @@ pub(super) struct Inner {
     source: Source,
     /// The default for subscriptions.
     delivery: Delivery,
+    pub(super) precedence: Precedence,
     /// The async appends that need a thread to reach the backend's queue. A local log waits for them when it syncs.
     #[cfg(feature = "async")]
     async_appends: Arc<crate::log::in_order::InOrder>,
@@ -141,6 +144,7 @@ impl Ingest {
             backend,
             source,
             delivery,
+            precedence: Precedence::default(),
         }))
     }
 
@@ -454,7 +458,7 @@ impl Ingest {
     }
 
     /// Blocks until earlier async appends have reached the backend, so that the next write cannot overtake them.
-    fn await_async_appends(&self) -> Result<()> {
+    pub(super) fn await_async_appends(&self) -> Result<()> {
         self.any_log().check_process()?;
         #[cfg(feature = "async")]
         self.0.async_appends.wait()?;

@@ -16,7 +16,8 @@ pub(crate) use metadata::{MAX_LINEAR_SCAN_KEYS, find_duplicate_key};
 
 use std::fmt;
 
-use codec::{encode, encoded_bytes};
+use codec::encode;
+pub(crate) use codec::encoded_bytes;
 
 /// The kind of change that a record makes. Corresponds to Chroma's `Operation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

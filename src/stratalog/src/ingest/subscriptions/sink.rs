@@ -22,6 +22,11 @@ pub(in crate::ingest) trait Sink: Send + Sync {
         false
     }
 
+    /// Returns whether the sink says itself if it lacks the records that were purged before its cursor was created.
+    fn reports_missed_records(&self) -> bool {
+        false
+    }
+
     /// Returns whether a new subscription has to start with a [`repair`](Self::repair), even if the collection does not exist.
     /// If a deletion is waiting, it starts with the deletion hook instead. Must not block.
     fn needs_repair(&self, _id: StreamId) -> bool {

@@ -57,7 +57,8 @@ mod metadata_view;
 mod reader;
 
 pub use decode::{EmbeddingView, RecordView};
-pub(super) use encode::{encode, encoded_bytes};
+pub(super) use encode::encode;
+pub(crate) use encode::encoded_bytes;
 pub use metadata_view::{MetadataView, ValueView};
 
 pub use crate::error::{DecodeError, EncodeError};

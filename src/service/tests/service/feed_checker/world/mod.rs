@@ -19,7 +19,11 @@ use super::model::Model;
 use crate::paused::Process;
 use crate::support::{TestServer, connect};
 
+mod rows;
+
 type Models = [Model; COLLECTIONS.len()];
+/// A collection, and the documents that its deletion has removed.
+type Deletion = (usize, BTreeSet<String>);
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
@@ -65,6 +69,8 @@ struct Watch {
     is_killed: bool,
     is_paused: bool,
     is_rebuilding: bool,
+    /// The collection whose squash may have set a base that the model lacks so far.
+    squashing: Option<StreamId>,
     was_restored: bool,
     was_rewound: bool,
     was_restored_during_call: bool,
@@ -119,16 +125,17 @@ impl Watch {
         store.restore(&self.store_backup);
     }
 
-    /// No row may be erased without a deletion that has followed it.
+    /// No row may be erased without a deletion that has followed it, unless the log delivers it again.
     fn check_erasure(&mut self, table: &Table, id: StreamId) {
         let index = index_of(id);
         let (name, model) = (COLLECTIONS[index], &self.models[index]);
+        let may_be_refilled = (model.base.is_some() || self.squashing == Some(id)) && !model.is_kept;
         for document in documents(table).values().filter(|document| !model.deleted.contains(*document)) {
             // A late write can mix deleted rows with those of their successor, which are then erased too, and delivered again.
             let is_delivered_again = model.documents.contains(document) && !model.is_kept;
             // The log may have lost the deletion.
             let may_have_deletion = model.last_deleted > 0 || self.has_log_fault;
-            if self.overtaken == Some(id) && may_have_deletion && is_delivered_again {
+            if (may_be_refilled || self.overtaken == Some(id) && may_have_deletion) && is_delivered_again {
                 continue;
             }
             let is_inherited = !document.starts_with(name);
@@ -194,8 +201,19 @@ impl<'a> World<'a> {
         {
             self.apply(Event::Resume(false))?;
         }
+        let deleted = self.perform(event)?;
+        self.settle()?;
+        self.check_deletions(deleted)?;
+        // A collection without records has lost more than its newest ones.
+        self.note_keeps(|model| self.history.keeps_lost_records && model.last_offset > model.last_deleted)
+    }
+
+    /// Makes an event happen, without waiting for the feed.
+    fn perform(&mut self, event: Event) -> Result<Option<Deletion>, String> {
         let mut deleted = None;
         match event {
+            Event::Squash(index, meanwhile) => deleted = self.squash(index, meanwhile)?,
+            Event::Replace(index, changed, unchanged) => self.replace(index, changed, unchanged)?,
             Event::Upsert(index, id) => self.upsert(index, id),
             Event::Repeat(index, id, repetition) => self.repeat(index, id, repetition),
             Event::Rewind(index, records) => self.rewind(index, records),
@@ -242,10 +260,7 @@ impl<'a> World<'a> {
             }
             Event::Keep | Event::Rebuild => self.resolve(event)?,
         }
-        self.settle()?;
-        self.check_deletions(deleted)?;
-        // A collection without records has lost more than its newest ones.
-        self.note_keeps(|model| self.history.keeps_lost_records && model.last_offset > model.last_deleted)
+        Ok(deleted)
     }
 
     fn new_document(&mut self, index: usize) -> String {
@@ -344,7 +359,7 @@ impl<'a> World<'a> {
 
     /// No row may come back once a running feed has followed its deletion. `deleted` has the collection and the documents of
     /// one that has just been made.
-    fn check_deletions(&self, deleted: Option<(usize, BTreeSet<String>)>) -> Result<(), String> {
+    fn check_deletions(&self, deleted: Option<Deletion>) -> Result<(), String> {
         let Some(feed) = &self.feed else { return Ok(()) };
         let listed: BTreeSet<_> = feed.status().unwrap().iter().map(|entry| entry.collection.id()).collect();
         let Watch { erased, has_log_fault, .. } = &mut *self.watch.lock();
@@ -434,8 +449,8 @@ impl<'a> World<'a> {
             feed.diverged().map_err(|error| format!("cannot list the diverged collections: {error}"))?;
         let interruption = self.watch.lock().interruption;
         for collection in diverged {
-            let status = self.ingest.collection(&collection).stats().unwrap();
-            let is_purged = status.purged_records() > 0;
+            let index = index_of(collection.id());
+            let is_purged = !self.watch.lock().models[index].has_history(self.purged(index));
             let is_deleted =
                 self.deleted_since_restore.contains(&collection.id()) && !self.watch.lock().was_restored;
             self.watch.lock().is_rebuilding = choice == Event::Rebuild && !is_purged;
@@ -538,9 +553,10 @@ impl<'a> World<'a> {
         });
         let diverged: BTreeSet<_> = feed.diverged().unwrap().iter().map(stratalog::StreamName::id).collect();
         let watch = self.watch.lock();
-        for (name, model) in COLLECTIONS.into_iter().zip(&watch.models) {
+        for (index, (name, model)) in COLLECTIONS.into_iter().zip(&watch.models).enumerate() {
             let id = StreamId::named(name);
-            let is_purged = self.ingest.collection(id).stats().unwrap().purged_records() > 0;
+            self.check_rows(index, model)?;
+            let is_purged = self.purged(index) > model.last_deleted && !model.is_whole(self.purged(index));
             let was_overtaken = watch.overtaken == Some(id);
             let may_lack_purged = is_purged
                 && (model.was_born_purged
@@ -570,7 +586,11 @@ fn has_stopped(state: SubscriptionState) -> bool {
 }
 
 fn open(storage: &MemoryStorage) -> Ingest {
-    IngestOptions::new().log(small_options()).open_storage(Arc::new(storage.clone())).unwrap()
+    // A squash then copies two rows at a time.
+    IngestOptions::new()
+        .log(small_options().max_batch_records(4))
+        .open_storage(Arc::new(storage.clone()))
+        .unwrap()
 }
 
 fn index_of(id: StreamId) -> usize {
