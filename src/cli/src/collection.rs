@@ -140,6 +140,14 @@ pub(crate) fn check_exists(log: &Ingest, name: &StreamName) -> Result<Collection
     })
 }
 
+/// Returns the collection that was asked for, which must exist, or else all collections.
+pub(crate) fn select(log: &Ingest, only: Option<&StreamName>) -> Result<Vec<StreamName>, CliError> {
+    if let Some(name) = only {
+        return check_exists(log, name).map(|_| vec![name.clone()]);
+    }
+    Ok(log.collections()?.into_iter().map(|entry| StreamName::stored(entry.id, entry.name)).collect())
+}
+
 /// Returns the status of a collection, and prints a note if it does not exist.
 pub(crate) fn note_if_unknown(
     log: &Ingest,

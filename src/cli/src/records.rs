@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
-use stratalog::ingest::{Envelope, Ingest, RecordView, write_line};
+use stratalog::ingest::{Envelope, Ingest, OperationRecord, RecordView, write_line};
 use stratalog::{Error, Record, SeqId, StreamId, StreamName};
 
 use crate::collection::{self, Names};
@@ -66,11 +66,7 @@ impl RecordFormatter {
 
     /// Returns a record as a newline-terminated line. Fails if the payload cannot be decoded.
     pub(crate) fn line(&mut self, record: &Record) -> Result<&[u8], CliError> {
-        if self.stream != record.stream {
-            self.stream = record.stream;
-            self.stream_name = self.names.get(record.stream);
-        }
-        self.line.clear();
+        self.start_line(record.stream);
         match self.format {
             Format::Decoded | Format::Fields(_) => self.write_decoded(record).map_err(|error| {
                 CliError::failed(format!("SeqId {}: {error}", record.seq_id))
@@ -81,16 +77,46 @@ impl RecordFormatter {
         Ok(&self.line)
     }
 
+    /// Returns a current row as a newline-terminated line. It has no log offset and no time.
+    pub(crate) fn row(
+        &mut self,
+        stream: StreamId,
+        seq_id: SeqId,
+        row: &OperationRecord,
+    ) -> Result<&[u8], CliError> {
+        self.start_line(stream);
+        self.write_operation(Envelope::new().seq_id(seq_id), row, None)
+            .map_err(|error| CliError::failed(format!("SeqId {seq_id}: {error}")))?;
+        Ok(&self.line)
+    }
+
+    fn start_line(&mut self, stream: StreamId) {
+        if self.stream != stream {
+            self.stream = stream;
+            self.stream_name = self.names.get(stream);
+        }
+        self.line.clear();
+    }
+
     fn write_decoded(&mut self, record: &Record) -> Result<(), Box<dyn std::error::Error>> {
         let view = RecordView::decode(record.payload.clone())?;
-        let envelope = Envelope::new()
-            .collection(self.stream_name.as_str())
-            .seq_id(record.seq_id)
-            .log_offset(record.log_offset)
-            .unix_micros(record.unix_micros);
-        write_line(&mut self.line, envelope, &view.to_record())?;
+        let envelope = Envelope::new().seq_id(record.seq_id).log_offset(record.log_offset);
+        self.write_operation(envelope, &view.to_record(), Some(record.unix_micros))
+    }
+
+    fn write_operation(
+        &mut self,
+        envelope: Envelope<'_>,
+        record: &OperationRecord,
+        unix_micros: Option<i64>,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        write_line(
+            &mut self.line,
+            envelope.collection(self.stream_name.as_str()).unix_micros(unix_micros),
+            record,
+        )?;
         if let Format::Fields(fields) = &self.format {
-            self.line = select_fields(&self.line, fields, record.unix_micros)?;
+            self.line = select_fields(&self.line, fields, unix_micros)?;
         }
         Ok(())
     }
@@ -111,9 +137,11 @@ impl RecordFormatter {
 }
 
 /// Reduces a line of JSON to those of `fields` that it has, in their order.
-fn select_fields(line: &[u8], fields: &[String], unix_micros: i64) -> serde_json::Result<Vec<u8>> {
+fn select_fields(line: &[u8], fields: &[String], unix_micros: Option<i64>) -> serde_json::Result<Vec<u8>> {
     let mut values: HashMap<String, Box<RawValue>> = serde_json::from_slice(line)?;
-    values.insert(TIME.to_owned(), to_raw_value(&utc(unix_micros))?);
+    if let Some(unix_micros) = unix_micros {
+        values.insert(TIME.to_owned(), to_raw_value(&utc(unix_micros))?);
+    }
     let members: Vec<_> =
         fields.iter().filter_map(|name| Some(format!("\"{name}\":{}", values.get(name)?))).collect();
     Ok(format!("{{{}}}\n", members.join(",")).into_bytes())
@@ -152,7 +180,7 @@ pub(crate) struct ReadArgs {
 }
 
 impl ReadArgs {
-    fn format(&self) -> Format {
+    pub(crate) fn format(&self) -> Format {
         if self.raw {
             Format::Hex
         } else if self.text {

@@ -16,6 +16,7 @@ mod recover;
 mod repair;
 mod restore;
 mod snapshot;
+mod squash;
 mod stat;
 mod subscribe;
 mod tail;
@@ -34,6 +35,7 @@ pub(crate) enum Command {
     Export(export::Args),
     Subscribe(subscribe::Args),
     Cursors(cursors::Args),
+    Squash(squash::Args),
     Purge(purge::Args),
     Delete(delete::Args),
     Fork(fork::Args),
@@ -60,6 +62,7 @@ impl Command {
             Self::Export(args) => (export::run(args, out), args.log.target().location),
             Self::Subscribe(args) => (subscribe::run(args, out), args.log.target().location),
             Self::Cursors(args) => (cursors::run(args, out), args.log.target().location),
+            Self::Squash(args) => (squash::run(args, out), args.log.target().location),
             Self::Purge(args) => (purge::run(args, out), args.log.target().location),
             Self::Delete(args) => (delete::run(args, out), args.log.target().location),
             Self::Fork(args) => (fork::run(args, out), args.log.target().location),

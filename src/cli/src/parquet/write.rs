@@ -9,6 +9,7 @@ use parquet::errors::{ParquetError, Result};
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::parser::parse_message_type;
+use parquet::schema::types::Type;
 use stratalog::Record;
 use stratalog::ingest::{RecordView, write_metadata};
 
@@ -42,19 +43,24 @@ pub(crate) struct RowWriter<'a> {
     file: SerializedFileWriter<&'a File>,
     rows: Vec<Row>,
     buffered_bytes: usize,
+    has_positions: bool,
 }
 
 impl<'a> RowWriter<'a> {
-    pub(crate) fn new(file: &'a File) -> Result<Self> {
+    /// Without `has_positions`, the file lacks the columns `log_offset` and `unix_micros`.
+    pub(crate) fn new(file: &'a File, has_positions: bool) -> Result<Self> {
         let mut properties = WriterProperties::builder()
             .set_compression(Compression::ZSTD(ZstdLevel::default()))
             .set_dictionary_enabled(false);
         for column in ["collection", "operation", "encoding"] {
             properties = properties.set_column_dictionary_enabled(column.into(), true);
         }
-        let schema = Arc::new(parse_message_type(SCHEMA)?);
+        let all = parse_message_type(SCHEMA)?;
+        let mut fields = all.get_fields().to_vec();
+        fields.retain(|field| has_positions || !["log_offset", "unix_micros"].contains(&field.name()));
+        let schema = Arc::new(Type::group_type_builder(all.name()).with_fields(fields).build()?);
         let file = SerializedFileWriter::new(file, schema, Arc::new(properties.build()))?;
-        Ok(RowWriter { file, rows: Vec::new(), buffered_bytes: 0 })
+        Ok(RowWriter { file, rows: Vec::new(), buffered_bytes: 0, has_positions })
     }
 
     /// Adds a record, whose decoded payload is `view`.
@@ -76,8 +82,10 @@ impl<'a> RowWriter<'a> {
         let mut group = RowGroup { writer: self.file.next_row_group()?, rows: &self.rows };
         group.strings(|(record, _)| Ok(Some(names.get(record.stream).into_bytes().into())))?;
         group.integers(|record| record.seq_id.0.cast_signed())?;
-        group.integers(|record| record.log_offset.0.cast_signed())?;
-        group.integers(|record| record.unix_micros)?;
+        if self.has_positions {
+            group.integers(|record| record.log_offset.0.cast_signed())?;
+            group.integers(|record| record.unix_micros)?;
+        }
         group.strings(|(_, view)| Ok(Some(view.id().into())))?;
         group.strings(|(_, view)| Ok(Some(view.operation().name().into())))?;
         group.strings(|(_, view)| Ok(view.encoding().map(|encoding| encoding.name().into())))?;

@@ -2,6 +2,7 @@
 
 mod coverage;
 mod merge;
+pub(crate) mod rows;
 
 use std::ops::Bound;
 use std::time::Duration;

@@ -25,6 +25,7 @@ mod purge;
 mod read;
 #[cfg(feature = "remote")]
 mod remote;
+mod rows;
 mod snapshot;
 mod subscribe;
 #[cfg(unix)]

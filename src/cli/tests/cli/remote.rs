@@ -17,6 +17,7 @@ use crate::names::{
     collection_that_is_read_by_its_id_keeps_its_name, input_cannot_select_a_named_collection_by_its_id,
     name_that_contains_an_id_is_only_a_name,
 };
+use crate::rows::rows_are_replaced_and_squashed;
 use crate::subscribe::deletion_is_not_passed;
 use crate::support::*;
 
@@ -44,6 +45,7 @@ on_service!(
     load_skips_what_its_id_has_stored,
     changed_input_is_rejected,
     deletion_is_not_passed,
+    rows_are_replaced_and_squashed,
     name_that_contains_an_id_is_only_a_name,
     input_cannot_select_a_named_collection_by_its_id,
     collection_that_is_read_by_its_id_keeps_its_name,

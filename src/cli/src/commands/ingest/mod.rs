@@ -13,6 +13,7 @@ mod other_formats;
 mod partition;
 mod pipeline;
 mod position;
+mod replace;
 mod review;
 mod rows;
 mod summary;
@@ -76,6 +77,10 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 ///
 /// A new run appends its whole input, and prints a load ID when it starts. To continue an interrupted run,
 /// give the same input and pass that ID to --load-id.
+///
+/// With --replace, each collection in the input ends up with exactly the input's rows. Each row is complete, so what it omits is
+/// removed, and an unchanged one appends nothing. Missing rows are deleted only once the whole input has been read, so after a
+/// failure, run the same command again. A pipe that is cut short looks like a complete input, so prefer a file.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Input files, read in order; `-` or no files means standard input
@@ -116,6 +121,9 @@ pub(crate) struct Args {
     /// Append the last SeqId of each acknowledged batch to this file, one per line
     #[arg(long, value_name = "FILE")]
     acks: Option<PathBuf>,
+    /// Make the collections in the input equal to it, and delete their other rows
+    #[arg(long, conflicts_with_all = ["load_id", "acks", "first_log_offset", "batch", "linger", "producers"])]
+    replace: bool,
     /// Print one JSON object at the end instead of text
     #[arg(long)]
     json: bool,
@@ -142,16 +150,22 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     if let Some(Err(warning)) = args.collection.as_ref().map(|name| check_spelling(&log, name)) {
         output::note(warning);
     }
-    let load = Load::find(args, &log)?;
-    output::note(format_args!("load ID {}", load.id));
-    review::print(&review.news());
     let template = match total_bytes {
         Some(_) => "{bar:10} {bytes}/{total_bytes}, {eta} left, {wide_msg}",
         None => "{spinner} {bytes}, {elapsed}, {wide_msg}",
     };
+    let lines = Lines::new(&names, layout, stop);
+    if args.replace {
+        review::print(&review.news());
+        let summary = replace::run(&log, lines, encoder, review, &progress::start(template, total_bytes))?;
+        log.close()?;
+        return out.result(args.json, &summary).map(|()| Exit::Success);
+    }
+    let load = Load::find(args, &log)?;
+    output::note(format_args!("load ID {}", load.id));
+    review::print(&review.news());
     let progress = progress::start(template, total_bytes);
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
-    let lines = Lines::new(&names, layout, stop);
     let mut chunks = Chunks::start(lines, args.batch as usize, linger)?;
     let mut skipping = encoder.clone();
     let start = load.skip(&mut chunks, &mut skipping, &progress)?;
