@@ -69,13 +69,7 @@ impl Batch {
     ) -> PyResult<Bound<'py, PyAny>> {
         let vector = table::read_embedding(text.into(), encoding.and_then(Encoding::from_name))
             .map_err(|error| cell::refuse(name, &error))?;
-        let (bytes, dtype): (Vec<_>, _) = match vector {
-            Some(Embedding::I32(integers)) => {
-                (integers.into_iter().flat_map(i32::to_le_bytes).collect(), "<i4")
-            }
-            floats => (floats.iter().flat_map(Embedding::to_vec).flat_map(f32::to_le_bytes).collect(), "<f4"),
-        };
-        record::numpy(py, bytes.into(), dtype)
+        record::embedding_array(py, &vector.unwrap_or(Embedding::F32(Vec::new())))
     }
 
     /// Builds a batch for `log` from columns, which are iterables.

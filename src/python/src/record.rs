@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyType};
-use stratalog::ingest::{self, Encoding, RecordView};
+use stratalog::ingest::{self, Embedding, Encoding, RecordView};
 use stratalog::{LogOffset, SeqId, StreamId};
 
 use crate::errors::decode_error;
@@ -207,6 +207,17 @@ pub(crate) fn embedding<'py>(py: Python<'py>, record: &RecordView) -> PyResult<O
         _ => "<f4",
     };
     numpy(py, view.bytes(), dtype).map(Some)
+}
+
+/// Copies an embedding into a NumPy array.
+pub(crate) fn embedding_array<'py>(py: Python<'py>, embedding: &Embedding) -> PyResult<Bound<'py, PyAny>> {
+    let (bytes, dtype): (Vec<_>, _) = match embedding {
+        Embedding::I32(integers) => {
+            (integers.iter().flat_map(|number| number.to_le_bytes()).collect(), "<i4")
+        }
+        floats => (floats.to_vec().into_iter().flat_map(f32::to_le_bytes).collect(), "<f4"),
+    };
+    numpy(py, bytes.into(), dtype)
 }
 
 /// Wraps `bytes` in a NumPy array without copying.

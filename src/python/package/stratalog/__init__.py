@@ -19,7 +19,7 @@ from .feed import Feed
 from .ingest import Collection, Ingest
 from .log import Log, Stream
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
-from .rows import Changes, Row, materialize
+from .rows import Changes, ReplaceReport, Row, SquashReport, materialize
 from .stores import Store, StoredCollection
 from .subscriptions import CollectionProgress, FailingBatch, Subscription, Subscriptions, SubscriptionStatus
 
@@ -45,9 +45,11 @@ __all__ = [
     "PermanentError",
     "Record",
     "Records",
+    "ReplaceReport",
     "Retention",
     "Row",
     "SparseVector",
+    "SquashReport",
     "Start",
     "Store",
     "StoredCollection",
