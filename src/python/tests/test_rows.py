@@ -1,10 +1,11 @@
 """`rows`, `replace` and `squash`. The library's conformance suite has their rules."""
 
+import tarfile
 from pathlib import Path
 
 import numpy as np
 import pytest
-from stratalog import SparseVector, materialize
+from stratalog import Ingest, SparseVector, materialize
 from stratalog.errors import BlockedByCursorError, InvalidArgumentError, RecordError
 
 FROZEN = Path(__file__).parents[3] / "tests/data/frozen"
@@ -100,3 +101,14 @@ def test_squash_names_the_cursor_that_is_behind(ingest):
     assert acme.squash() == (0, 3)
     assert [record.operation for record in acme.read()] == ["add", "add"]
     assert acme.squash() == (0, 0)
+
+
+def test_frozen_bases_are_found(tmp_path):
+    with tarfile.open(FROZEN / "eedd0b46/squashed.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    with Ingest.open(tmp_path / "log") as ingest:
+        for name in ("acme", "fork"):
+            expected = [("a", None, "new", None, {"team": "red"}), ("c", None, "later", None, {})]
+            assert plain(ingest.collection(name).rows()) == expected
+        ingest.collection("waiting").cursor("slow").remove()
+        assert ingest.collection("waiting").squash() == (0, 2)

@@ -80,6 +80,7 @@ fn files_are_unchanged() {
         (path("fce47ab1"), 1280979848),
         (path("4a5c8317"), 3562039406),
         (path("81ef2433"), 3178713008),
+        (path("eedd0b46"), 3774077375),
         (crate::golden::directory(""), 1994388437),
         (crate::golden::numbered_deletion(), 1634057253),
     ] {
