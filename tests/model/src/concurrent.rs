@@ -89,7 +89,7 @@ impl ConcurrentHistory {
     pub(crate) fn next_state(&self, mut observed: State) -> State {
         observed.producers = self.base.producers.clone();
         for (stream, before) in observed.streams.iter_mut().zip(&self.base.streams) {
-            stream.last_deleted = before.last_deleted;
+            (stream.last_deleted, stream.before_fork) = (before.last_deleted, before.before_fork);
         }
         observed
     }

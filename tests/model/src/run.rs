@@ -298,9 +298,6 @@ impl Run<'_> {
             .and_then(|observed| check_replays(&handle, &self.history.live, &observed).map(|()| observed));
         match observed {
             Ok(observed) => {
-                if !self.program.purges_past_cursors() {
-                    observed.check_purges(|stream| handle.last_deleted(stream))?;
-                }
                 let state = match self.concurrent.take() {
                     None => self.history.find(&observed)?,
                     Some((concurrent, power_lost)) => {
@@ -308,6 +305,9 @@ impl Run<'_> {
                         concurrent.next_state(observed)
                     }
                 };
+                if !self.program.purges_past_cursors() {
+                    state.check_purges()?;
+                }
                 match check_deletions(handle.log(), &state) {
                     Err(ObserveError::Log(_)) if self.may_fail(injected) => {}
                     result => result

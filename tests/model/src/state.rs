@@ -49,6 +49,8 @@ pub(crate) struct Stream {
     pub(crate) is_deleted: bool,
     /// The last log offset that a deletion has removed. An observed state does not have it.
     pub(crate) last_deleted: u64,
+    /// The last log offset before the first record of a fork, which has never had the earlier ones. An observed state does not have it.
+    pub(crate) before_fork: u64,
 }
 
 impl Stream {
@@ -189,11 +191,13 @@ impl State {
         self.own_cursors(stream).map(|(_, position)| position).chain(missing).min()
     }
 
-    /// Checks that no stream is purged past a cursor, which only retention and a deletion may do.
-    pub(crate) fn check_purges(&self, last_deleted: impl Fn(u64) -> u64) -> Result<(), Violation> {
+    /// Checks that no stream is purged past a cursor, which only retention and a deletion may do. A fork can also start after
+    /// a cursor that waits at a deletion of its source.
+    pub(crate) fn check_purges(&self) -> Result<(), Violation> {
         let mut cursors = self.cursors.iter().filter(|((stream, _), _)| *stream != LOG_WIDE);
         let overtaken = cursors.find(|((stream, _), position)| {
-            self.stream(*stream).purged > last_deleted(*stream).max(**position)
+            let Stream { purged, last_deleted, before_fork, .. } = *self.stream(*stream);
+            purged > if **position < last_deleted { last_deleted.max(before_fork) } else { **position }
         });
         let Some(((stream, name), position)) = overtaken else { return Ok(()) };
         let actual = format!("cursor {name} at {position}, purged up to {}", self.stream(*stream).purged);
@@ -262,7 +266,7 @@ impl State {
                     self.cursors.insert((*stream, name), position);
                 }
                 let inherited = parent.last_offset();
-                self.streams[*stream as usize] = Stream { purged, inherited, ..parent };
+                self.streams[*stream as usize] = Stream { purged, inherited, before_fork: purged, ..parent };
             }
             Step::SkipSeqIds { seq } => self.last_seq = self.last_seq.max(*seq),
             Step::SkipOffsets { stream, offset } => {

@@ -52,3 +52,16 @@ pub(super) fn fork_keeps_the_cursors_of_chroma_and_those_at_a_deletion(ingest: &
     assert_err!(ingest.collection(collection(2)).cursor("waiting").open(), Error::Deleted { .. });
     Ok(())
 }
+
+pub(super) fn waiting_cursor_of_a_partial_fork_continues_at_its_first_record(ingest: &Client) -> TestResult {
+    ingest.advance_cursor(collection(1), "c", ingest.submit(1, 0..1)?[0])?;
+    ingest.delete_log(collection(1))?;
+    ingest.submit(1, 1..4)?;
+    ingest.collection(collection(1)).fork(collection(2), LogOffset(4))?;
+
+    let cursor = ingest.collection(collection(2)).cursor("c");
+    assert_err!(cursor.open(), Error::Deleted { .. });
+    cursor.skip_deletion()?;
+    assert_eq!(ids(&cursor.read()?.collect::<Result<Vec<_>, _>>()?), ["id 3"]);
+    Ok(())
+}
