@@ -130,12 +130,14 @@ impl Watch {
         let index = index_of(id);
         let (name, model) = (COLLECTIONS[index], &self.models[index]);
         let may_be_refilled = (model.base.is_some() || self.squashing == Some(id)) && !model.is_kept;
+        // A position that was rewound beside another log can name a late write from before this log's deletion.
+        let had_late_write = self.overtaken == Some(id) || self.was_rewound && self.has_log_fault;
         for document in documents(table).values().filter(|document| !model.deleted.contains(*document)) {
             // A late write can mix deleted rows with those of their successor, which are then erased too, and delivered again.
             let is_delivered_again = model.documents.contains(document) && !model.is_kept;
             // The log may have lost the deletion.
             let may_have_deletion = model.last_deleted > 0 || self.has_log_fault;
-            if (may_be_refilled || self.overtaken == Some(id) && may_have_deletion) && is_delivered_again {
+            if (may_be_refilled || had_late_write && may_have_deletion) && is_delivered_again {
                 continue;
             }
             let is_inherited = !document.starts_with(name);
