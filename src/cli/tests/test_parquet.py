@@ -425,6 +425,23 @@ def test_export_selects_live_records():
     assert "no collection" in run("export log -o none.parquet --collection d", 1)
 
 
+def test_exported_rows_replace_their_collection_without_a_change():
+    records = [
+        {"id": "a", "embedding": [0.5, 1], "document": "old", "tags": ["x"]},
+        {"id": "b", "embedding": [1, 2], "encoding": "INT32"},
+        {"id": "c", "document": "gone"},
+        {"id": "a", "document": "new"},
+        {"id": "c", "operation": "delete"},
+    ]
+    run("ingest --log log --collection notes", input="\n".join(map(json.dumps, records)).encode())
+    run("export --log log --rows --output rows.parquet")
+    table = pq.read_table("rows.parquet").sort_by("id")
+    assert table.select(["id", "document"]).to_pylist() == [{"id": "a", "document": "new"}, {"id": "b", "document": None}]
+    assert {"log_offset", "unix_micros"}.isdisjoint(table.column_names)
+    summary = json.loads(run("ingest rows.parquet --log log --replace --json"))
+    assert [summary[name] for name in ("added", "changed", "unchanged", "deleted")] == [0, 0, 2, 0]
+
+
 def test_export_writes_several_row_groups():
     count, text = 70, "x" * 2**20
     write({"id": range(count), "document": [text] * count})

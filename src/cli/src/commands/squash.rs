@@ -7,8 +7,8 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use stratalog::ingest::Ingest;
-use stratalog::internal::SquashWatcher;
-use stratalog::{Error, ErrorKind, StreamName};
+use stratalog::internal::{REVIEW_CURSOR, SquashWatcher, is_letter};
+use stratalog::{Error, ErrorKind, StreamId, StreamName};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity};
@@ -23,7 +23,7 @@ use crate::{collection, parse, progress};
 /// all cursors have passed that. A new store can still be filled from the log. Producers can keep writing, and an interruption
 /// loses nothing. Run `compact` afterwards to erase the purged records from the disk.
 ///
-/// Without --collection, applies to all collections, and leaves alone those that have no outdated records. A collection is skipped
+/// Without --collection, applies to all collections except those of dead letters, and leaves alone those that have no outdated records. A collection is skipped
 /// if a cursor is behind, or if an earlier purge has removed records that its rows depend on. The command lists those, and its exit
 /// code is then 1. For one whose cursor was behind, the next run completes the purge.
 ///
@@ -47,6 +47,7 @@ struct Summary {
     /// The number of collections that had outdated records, and have none now.
     squashed_collections: u64,
     unchanged_collections: u64,
+    /// The number of rows that were appended again in those collections.
     copied_rows: u64,
     purged_records: u64,
     /// The size of the unpurged records of the chosen collections.
@@ -89,7 +90,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 fn squash(args: &Args, log: &Ingest) -> Result<Summary, CliError> {
-    let names = collection::select(log, args.collection.as_ref())?;
+    let mut names = collection::select(log, args.collection.as_ref())?;
+    if args.collection.is_none() {
+        let letters = find_dead_letters(log)?;
+        names.retain(|name| !letters.contains(&name.id()));
+    }
     let live_bytes = || {
         let sizes = log.collection_sizes()?;
         Ok::<u64, Error>(names.iter().filter_map(|name| sizes.get(&name.id())).sum())
@@ -115,7 +120,7 @@ fn squash(args: &Args, log: &Ingest) -> Result<Summary, CliError> {
                 let reason = match error {
                     Error::BlockedByCursor { cursor, .. } => {
                         let reason = format!(
-                            "cursor {cursor:?} is behind; squash again once its consumer has caught up"
+                            "cursor {cursor:?} is behind; its rows are copied, so squash again for the purge once that consumer has caught up"
                         );
                         watcher.late_cursors.insert(cursor);
                         reason
@@ -136,6 +141,20 @@ fn squash(args: &Args, log: &Ingest) -> Result<Summary, CliError> {
     }
     summary.live_bytes_after = live_bytes()?;
     Ok(summary)
+}
+
+/// Returns the collections of the feeds' dead letters, which make no rows, so a squash would purge them all.
+fn find_dead_letters(log: &Ingest) -> Result<HashSet<StreamId>, CliError> {
+    let mut found = HashSet::new();
+    for cursor in log.status()?.cursors.iter().filter(|cursor| cursor.name == REVIEW_CURSOR) {
+        match log.collection(cursor.stream).last_record() {
+            Ok(Some(last)) if !is_letter(&last) => {}
+            Ok(_) => _ = found.insert(cursor.stream),
+            Err(Error::NotARecord(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(found)
 }
 
 fn concerns_one_collection(error: &Error) -> bool {

@@ -1,5 +1,8 @@
 //! `cat --rows`, `ingest --replace` and `squash`.
 
+use std::io::Write;
+use std::process::Stdio;
+
 use serde_json::{Value, json};
 
 use crate::support::*;
@@ -104,4 +107,31 @@ fn erased_document_is_in_no_file() {
     run(&format!("compact --log {log}")).success();
     assert_eq!(files_containing(&log, "hunter2"), [""; 0]);
     assert_eq!(sorted_rows(&format!("--log {log}")), [note("x", "stays")]);
+}
+
+#[test]
+fn signal_that_also_ends_the_pipe_deletes_nothing() {
+    let tmp = TestDir::new();
+    let log = tmp.arg("log");
+    run_with(&format!("ingest --log {log}"), &numbered(0..3)).success();
+    let mut command = stratalog();
+    command.args(["ingest", "--replace", "--log", &log]).stdin(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let mut input = child.stdin.take().unwrap();
+    // This exceeds the pipe's buffer, so the command is reading by the time that it is written.
+    input.write_all(&lines([note("large", &"x".repeat(1 << 20))])).unwrap();
+    signal(&child, "INT");
+    drop(input);
+    assert_eq!(child.wait_with_output().unwrap().status.code(), Some(130));
+    assert_eq!(log_ids(&log), numbered_ids(0..3));
+}
+
+#[test]
+fn squash_of_all_collections_leaves_dead_letters_alone() {
+    let tmp = TestDir::new();
+    let log = tmp.arg("log");
+    let letter = json!({"id": "1", "operation": "update", "metadata": {"stratalog:cursor": "items"}});
+    run_with(&format!("ingest --log {log} --collection letters"), &lines([letter])).success();
+    run(&format!("cursors --log {log} --collection letters --advance review --to 0")).success();
+    assert_eq!(run(&format!("squash --log {log} --json")).json()["purged_records"], 0);
 }

@@ -1,6 +1,7 @@
 //! Squashes of a local log, with crashes, repairs, a slow disk and feeds. The conformance suite has the rest.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
@@ -37,6 +38,17 @@ fn fill(collection: &Collection) {
     let records =
         [note("a", "old"), note("s", "secret"), note("b", 1), note("a", 2), OperationRecord::delete("s")];
     records.into_iter().for_each(|record| _ = collection.append([record]).unwrap());
+}
+
+/// Damages the last record that has a text, and repairs the log.
+fn repair_without(text: &str, damaged: &Path, repaired: &Path) {
+    for (name, mut bytes) in testkit::files(damaged) {
+        if let Some(start) = bytes.windows(text.len()).rposition(|window| window == text.as_bytes()) {
+            bytes[start] ^= 1;
+            std::fs::write(damaged.join(name), bytes).unwrap();
+        }
+    }
+    assert!(!check::repair(damaged, repaired, &mut |_| {}).unwrap().has_unknown_loss);
 }
 
 fn caught_up(ingest: &Ingest, store: &Arc<MemoryStore>, cursor: &str) -> Feed {
@@ -168,13 +180,7 @@ fn gap_of_a_repair_is_not_whole_and_costs_a_store_no_row() {
     notes.append([note("c", 3)]).unwrap();
     drop(feed);
     ingest.close().unwrap();
-    for (name, mut bytes) in testkit::files(damaged.path()) {
-        if let Some(start) = bytes.windows(13).position(|window| window == b"to be damaged") {
-            bytes[start] ^= 1;
-            std::fs::write(damaged.path().join(name), bytes).unwrap();
-        }
-    }
-    assert!(!check::repair(damaged.path(), repaired.path(), &mut |_| {}).unwrap().has_unknown_loss);
+    repair_without("to be damaged", damaged.path(), repaired.path());
 
     let ingest = Ingest::open(repaired.path()).unwrap();
     let notes = ingest.collection("notes");
@@ -188,6 +194,35 @@ fn gap_of_a_repair_is_not_whole_and_costs_a_store_no_row() {
     let has_stopped = || feed.status().unwrap().iter().any(|entry| entry.state == SubscriptionState::Stopped);
     wait_until("the collection stops", has_stopped);
     assert_eq!(store.ids("notes"), "a");
+}
+
+#[test]
+fn original_of_a_damaged_copy_is_not_purged() {
+    let (damaged, repaired) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let ingest = IngestOptions::new().log(Options::new().max_batch_records(2)).open(damaged.path()).unwrap();
+    let notes = ingest.collection("notes");
+    notes.cursor("slow").open().unwrap();
+    notes.append([note("a", "precious")]).unwrap();
+    notes.append([note("b", 1), note("b", 2)]).unwrap();
+    assert!(matches!(notes.squash(Duration::ZERO), Err(Error::BlockedByCursor { .. })));
+    notes.cursor("slow").remove().unwrap();
+    ingest.close().unwrap();
+    repair_without("precious", damaged.path(), repaired.path());
+
+    let notes = Ingest::open(repaired.path()).unwrap().collection("notes");
+    assert!(matches!(notes.squash(None), Err(Error::Invalid(_))));
+    assert_eq!(notes.log_offsets().unwrap().start.0, 1);
+}
+
+#[test]
+fn row_that_fits_in_no_record_is_named() {
+    let options = IngestOptions::new().log(Options::new().max_record_bytes(1_000));
+    let notes = options.ephemeral().unwrap().collection("notes");
+    notes
+        .append([note("large", "x".repeat(600)), OperationRecord::update("large").uri("x".repeat(600))])
+        .unwrap();
+    let result = notes.squash(None);
+    assert!(matches!(&result, Err(Error::Invalid(reason)) if reason.contains("\"large\"")), "{result:?}");
 }
 
 #[test]

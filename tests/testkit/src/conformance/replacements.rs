@@ -85,3 +85,43 @@ pub(super) fn replace_spares_the_rows_that_others_have_written(ingest: &Client) 
     assert_err!(overtaken.finish(), Error::Deleted { .. });
     Ok(())
 }
+
+pub(super) fn replace_mixes_no_row_with_another_write(ingest: &Client) -> TestResult {
+    let handle = ingest.collection(collection(1));
+    ingest.submit(1, 0..1)?;
+    let mut replacement = handle.begin_replace()?;
+    (0..2).try_for_each(|n| replacement.push(record(n).document("new")))?;
+    handle.append([0, 1].map(|n| record(n).metadata_entry("secret", true)))?;
+    replacement.finish()?;
+    assert_eq!(handle.replace((0..2).map(|n| record(n).document("new")))?.unchanged, 2);
+
+    let mut replacement = handle.begin_replace()?;
+    replacement.push(record(0))?;
+    // This purges no record that the replacement has yet to read.
+    handle.squash(None)?;
+    assert_eq!(counts(replacement.finish()?), [0, 1, 0, 1]);
+    Ok(())
+}
+
+pub(super) fn replace_appends_nothing_after_a_deletion(ingest: &Client) -> TestResult {
+    let handle = ingest.collection(collection(1));
+    let rows = (0..6_000).map(record).inspect(|row| {
+        if row.id == "id 3000" {
+            handle.delete().unwrap();
+        }
+    });
+    assert_err!(handle.replace(rows), Error::Deleted { .. });
+    assert!(handle.log_offsets()?.is_empty());
+    Ok(())
+}
+
+pub(super) fn overlapping_replacements_do_not_both_succeed(ingest: &Client) -> TestResult {
+    let handle = ingest.collection(collection(1));
+    ingest.submit(1, 0..2)?;
+    let mut slow = handle.begin_replace()?;
+    slow.push(record(0))?;
+    handle.replace([record(1)])?;
+    assert_err!(slow.finish(), Error::IdConflict { id, .. } if id == "id 0");
+    assert_eq!(Vec::from_iter(rows(&handle)?.into_keys()), ["id 1"]);
+    Ok(())
+}

@@ -154,10 +154,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         Some(_) => "{bar:10} {bytes}/{total_bytes}, {eta} left, {wide_msg}",
         None => "{spinner} {bytes}, {elapsed}, {wide_msg}",
     };
-    let lines = Lines::new(&names, layout, stop);
+    let lines = Lines::new(&names, layout, stop.clone());
     if args.replace {
         review::print(&review.news());
-        let summary = replace::run(&log, lines, encoder, review, &progress::start(template, total_bytes))?;
+        let summary =
+            replace::run(&log, lines, &stop, encoder, review, &progress::start(template, total_bytes))?;
         log.close()?;
         return out.result(args.json, &summary).map(|()| Exit::Success);
     }

@@ -15,6 +15,7 @@ use super::input::Lines;
 use super::review::{self, Review};
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, quantity};
+use crate::stop_signal::StopSignal;
 
 const CHUNK_LINES: usize = 1024;
 
@@ -33,18 +34,17 @@ pub(super) struct Summary {
 pub(super) fn run(
     log: &Ingest,
     lines: Lines,
+    stop: &StopSignal,
     encoder: Encoder,
     review: Review,
     progress: &ProgressBar,
 ) -> Result<Summary, CliError> {
-    let replacements = read_input(log, lines, encoder, review, progress).map_err(|error| {
-        error.help("no row was deleted; once the input is right, run the same command again")
+    let replacements = read_input(log, lines, stop, encoder, review, progress).map_err(|error| {
+        error.help("no row was deleted; running the command again with the whole input finishes its work")
     })?;
     let mut summary = Summary::default();
     for replacement in replacements.into_values() {
-        let report = replacement
-            .finish()
-            .map_err(|error| CliError::from(error).help("run the same command again to finish"))?;
+        let report = replacement.finish().map_err(explain)?;
         summary.collections += 1;
         summary.added += report.added;
         summary.changed += report.changed;
@@ -59,6 +59,7 @@ pub(super) fn run(
 fn read_input(
     log: &Ingest,
     lines: Lines,
+    stop: &StopSignal,
     mut encoder: Encoder,
     mut review: Review,
     progress: &ProgressBar,
@@ -75,14 +76,17 @@ fn read_input(
             }
             let replacement = match replacements.entry(batch.collection.id()) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert(log.collection(&batch.collection).begin_replace()?),
+                Entry::Vacant(entry) => {
+                    entry.insert(log.collection(&batch.collection).begin_replace().map_err(explain)?)
+                }
             };
             push(replacement, batch)
                 .map_err(|error| error.context(format!("{} to {}", batch.first, batch.last.line)))?;
         }
         progress.set_position(chunks.read_bytes());
     }
-    if chunks.is_interrupted() {
+    // The signal also ends the program that writes to a pipe, which then looks complete.
+    if stop.received() {
         return Err(CliError::new(Exit::Interrupted, "stopped by a signal"));
     }
     if replacements.is_empty() {
@@ -98,10 +102,25 @@ fn push(replacement: &mut Replacement, batch: &StreamBatch) -> Result<(), CliErr
             .map_err(|error| batch.first.invalid(error))?;
         replacement.push(view.to_record()).map_err(|error| match error {
             Error::Invalid(reason) => CliError::new(Exit::BadInput, reason),
-            error => error.into(),
+            error => explain(error),
         })?;
     }
     Ok(())
+}
+
+fn explain(error: Error) -> CliError {
+    match error {
+        Error::Invalid(reason) => {
+            CliError::failed(reason).suggest("cat", "prints the records that the log has")
+        }
+        Error::Deleted { stream } => CliError::failed(format!("collection {stream} was deleted meanwhile"))
+            .help("run the command again only if the collection is to come back"),
+        Error::Purged { stream, .. } | Error::IdConflict { stream, .. } => CliError::failed(format!(
+            "collection {stream} was squashed, purged or replaced by another program meanwhile"
+        ))
+        .help("run the command again"),
+        error => error.into(),
+    }
 }
 
 impl fmt::Display for Summary {

@@ -13,7 +13,7 @@ use crate::ingest::rows::whole::{ANCHOR_ID, is_anchor};
 use crate::{CollectionKey, Condition, Error, ErrorKind, LogOffset, Result, StreamId};
 
 /// The cursor that keeps an unread dead letter from being purged, and makes it count as lag.
-const REVIEW_CURSOR: &str = "review";
+pub const REVIEW_CURSOR: &str = "review";
 /// The key of the metadata that marks a dead letter, and names its feed.
 const LETTER_KEY: &str = "stratalog:cursor";
 const MAX_TEXT_CHARACTERS: usize = 1000;
@@ -30,7 +30,8 @@ pub(super) fn is_repair(LogRecord { record, .. }: &LogRecord) -> bool {
 }
 
 /// Returns whether any feed has appended the record as a dead letter.
-pub(super) fn is_letter(LogRecord { record, .. }: &LogRecord) -> bool {
+#[must_use]
+pub fn is_letter(LogRecord { record, .. }: &LogRecord) -> bool {
     record.operation() == Operation::Update
         && record.metadata().is_some_and(|metadata| metadata.iter().any(|(key, _)| key == LETTER_KEY))
 }

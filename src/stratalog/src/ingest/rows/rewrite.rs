@@ -5,7 +5,7 @@ use crate::batch::AppendOptions;
 use crate::ingest::record::{LogRecord, OperationRecord};
 use crate::log::cancellation::Cancellation;
 use crate::sync::Instant;
-use crate::{Condition, Error, LogOffset, Result, SeqId};
+use crate::{Condition, Error, LogOffset, Resource, Result, SeqId};
 
 /// The size at which a batch is appended. Producers wait for it, so it is small.
 const BATCH_BYTES: u64 = 1 << 20;
@@ -86,16 +86,23 @@ impl Rewriter {
     /// Appends the plan's records for some rows, and returns how many of the rows have needed any.
     pub(super) fn append<P: Plan>(&mut self, plan: &mut P, rows: &[P::Row]) -> Result<u64> {
         let collection = self.history.collection.clone();
+        if rows.is_empty() {
+            return Ok(0);
+        }
         let deadline = Instant::now() + collection.backend()?.info().timeout;
         loop {
             Cancellation::check_current()?;
             collection.ingest.await_async_appends()?;
             let precedence = &collection.ingest.0.precedence;
-            let result = precedence.hold(collection.id(), || match self.try_append(plan, rows) {
-                // This handle's own batches in flight have landed now.
-                Err(Error::IdConflict { .. }) => self.try_append(plan, rows),
-                result => result,
-            });
+            let result = if self.is_empty() {
+                self.try_append(plan, rows)
+            } else {
+                precedence.hold(collection.id(), || match self.try_append(plan, rows) {
+                    // This handle's own batches in flight have landed now.
+                    Err(Error::IdConflict { .. }) => self.try_append(plan, rows),
+                    result => result,
+                })
+            };
             match result {
                 Err(Error::IdConflict { .. }) if rows.len() > 1 => {
                     let (first, second) = rows.split_at(rows.len() / 2);
@@ -105,6 +112,11 @@ impl Rewriter {
                 result => return result,
             }
         }
+    }
+
+    /// Returns whether the collection has had no record since its last deletion, so that none can be named in a condition.
+    fn is_empty(&self) -> bool {
+        self.last.0 == self.history.status.last_deleted
     }
 
     fn try_append<P: Plan>(&mut self, plan: &mut P, rows: &[P::Row]) -> Result<u64> {
@@ -118,11 +130,31 @@ impl Rewriter {
         }
         let (count, (since, after)) = (ids.len() as u64, self.last);
         let condition = Some(Condition::NoneWritten { ids, since });
-        let options = AppendOptions { condition, after: Some(after), ..AppendOptions::default() };
-        let appended = self.history.collection.append((&batch[..], &options))?;
+        let options = AppendOptions {
+            condition,
+            after: (!self.is_empty()).then_some(after),
+            ..AppendOptions::default()
+        };
+        let appended = self
+            .history
+            .collection
+            .append((&batch[..], &options))
+            .map_err(|error| name_largest(error, &batch))?;
         if let Some(seq_id) = appended.last_seq_id().filter(|_| appended.first_log_offset == since.next()) {
             self.last = (LogOffset(since.0 + batch.len() as u64), seq_id);
         }
         Ok(count)
     }
+}
+
+/// Says which row has exceeded a limit on size. Several records can have made a row that fits in none.
+fn name_largest(error: Error, batch: &[OperationRecord]) -> Error {
+    let Error::Limit { resource: Resource::RecordBytes | Resource::BatchBytes, limit, .. } = error else {
+        return error;
+    };
+    let largest = batch.iter().max_by_key(|record| record.encoded_bytes().unwrap_or(usize::MAX));
+    Error::Invalid(format!(
+        "the row \"{:.64}\" does not fit in the limit of {limit} bytes; make it smaller or delete it, and try again",
+        largest.map_or("", OperationRecord::id)
+    ))
 }

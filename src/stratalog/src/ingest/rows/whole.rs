@@ -7,7 +7,7 @@ use crate::ingest::handle::Collection;
 use crate::ingest::record::{LogRecord, OperationRecord};
 use crate::ingest::status::CollectionStatus;
 use crate::log::cancellation::Cancellation;
-use crate::{Error, LogOffset, Result, SeqId};
+use crate::{Error, LogOffset, PurgePoint, Result, SeqId};
 
 /// The ID of the record at which a feed's `keep` anchors a collection's rows.
 pub(in crate::ingest) const ANCHOR_ID: &str = "stratalog:keep";
@@ -74,6 +74,11 @@ impl Base {
         );
         // `Collection::set_attribute` would store the name again if the collection has just been deleted.
         collection.backend()?.set_attribute(collection.id(), &key, Some(value.as_bytes()))
+    }
+
+    /// Returns whether the records between the base and the log offset `end` are just the copies.
+    pub(super) fn has_only_copies_before(self, end: LogOffset) -> bool {
+        end == self.end.next() && self.end.0 - self.offset.0 == self.copies
     }
 
     /// Removes the bases that precede this one.
@@ -156,11 +161,17 @@ impl History {
         if !matches!(error, Error::Gone { .. } | Error::Purged { .. }) {
             return error;
         }
-        match self.collection.stats() {
+        // A read-only log has yet to learn of its writer's purges.
+        let log = self.collection.ingest.any_log();
+        let refreshed = if log.is_read_only() { log.refresh() } else { Ok(()) };
+        match refreshed.and_then(|()| self.collection.stats()) {
             Ok(now) if now.last_deleted > self.status.last_deleted => {
                 Error::Deleted { stream: self.collection.name.clone() }
             }
             Ok(now) if now.log_offsets.start <= self.offsets.start => self.has_gap(),
+            Ok(CollectionStatus { purged: Some(PurgePoint { seq_id, log_offset, .. }), .. }) => {
+                Error::Purged { stream: self.collection.name.clone(), seq_id, log_offset, past_cursor: false }
+            }
             _ => error,
         }
     }
