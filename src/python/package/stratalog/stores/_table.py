@@ -26,6 +26,8 @@ class Table(NamedTuple):
     """Whether the length of a vector is known to matter. Otherwise the database may have normalized it."""
     is_users: bool
     """Whether a user has written the store. It may then refuse any ID, and depend on the thread that starts its feed."""
+    maintain: Callable[[], None] = lambda: None
+    """Does the work that a table needs even if it is idle. The feed calls this before each comparison."""
 
 
 class Profile(NamedTuple):

@@ -67,6 +67,8 @@ def connect(path: str, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
                 if writes:
                     # By default, the removal of the journal is not synced, so a power cut can undo the last commit.
                     connection.execute("pragma synchronous = extra")
+                    # By default, the text of a deleted row stays in the file until its space is needed.
+                    connection.execute("pragma secure_delete = on")
                 yield connection
         finally:
             process.open_paths.remove(path)

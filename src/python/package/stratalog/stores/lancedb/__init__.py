@@ -9,22 +9,24 @@ import json
 import math
 import os
 import secrets
-from collections.abc import Iterable, Iterator
+import threading
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
-from ..errors import InvalidArgumentError, RepairError
-from ..rows import Row
-from ._arguments import Vector
-from ._embedding.chunks import Split
-from ._embedding.model import Embed, Model
-from ._grouped import Block, GroupedStore, still_valid
-from ._local_files import create_private_directory, sync_file_system
-from ._vector_store import Distance, Match, needs_extra, row_key, to_json
+from ...errors import InvalidArgumentError, RepairError
+from ...rows import Row
+from .._arguments import Vector
+from .._embedding.chunks import Split
+from .._embedding.model import Embed, Model
+from .._grouped import Block, GroupedStore, still_valid
+from .._local_files import create_private_directory, sync_file_system
+from .._vector_store import Distance, Match, needs_extra, row_key, to_json
+from ._files import Sweeper, optimize
 
 with needs_extra("lancedb"):
     import lancedb
@@ -33,9 +35,10 @@ with needs_extra("lancedb"):
 
 __all__ = ["LanceDB"]
 
+T = TypeVar("T")
+
 _TIMEOUT = timedelta(seconds=30)
 _WRITES_PER_OPTIMIZE = 32
-_COMPACTION = {"target_rows_per_fragment": 10_000}  # By default, each run rewrites up to a million rows.
 _DISTANCES = {"cosine": "cosine", "l2": "l2", "inner_product": "dot"}
 _GUARD = "version"
 """The key of the row that every commit changes, and whose ``seq_id`` names the last one."""
@@ -55,7 +58,10 @@ class LanceDB(GroupedStore):
 
     Here ``collection`` is ``ingest.collection(name).id``.
 
-    The store merges the table's files regularly, and then removes the versions that are more than a minute old.
+    The store merges the table's files regularly, and then removes the versions that are more than a minute old. When a feed
+    starts, and every 25 minutes while it runs, it also rewrites each file that has a deleted or replaced row. Commits wait for
+    that. Such a row therefore leaves the files within an hour, even if the table is idle. If that fails, the feed logs a warning
+    each minute. LanceDB keeps a version that you have tagged, and keeps the files of a failed commit for seven days.
 
     Args:
         database: The result of ``lancedb.connect``.
@@ -88,32 +94,60 @@ class LanceDB(GroupedStore):
         self._schema = pa.schema(
             text_columns | {"seq_id": pa.int64(), "embedding": pa.list_(pa.float32(), self._dimensions)}
         )
+        self._write_lock = threading.Lock()
+        """Keeps commits from overtaking a sweep, which would then fail."""
+        self._sweeper = Sweeper(self._title)
         self._open_table()
 
     def _positions(self) -> dict[str, str]:
-        items = _select(self._open_table(), "position is not null", ["key", "position"])
+        items = self._select("position is not null", ["key", "position"])
         return {item["key"]: item["position"] for item in items}
 
     def _has_any_position(self) -> bool:
-        return bool(_select(self._open_table(), "position is not null", ["key"], 1))
+        return bool(self._select("position is not null", ["key"], 1))
 
     def _has_any_document(self) -> bool:
-        return bool(_select(self._open_table(), "document != ''", ["key"], 1))
+        return bool(self._select("document != ''", ["key"], 1))
 
     def _read_positions(self, collections: list[str]) -> dict[str, str]:
-        items = _select(self._open_table(), _among("key", collections), ["key", "position"])
+        items = self._select(_among("key", collections), ["key", "position"])
         return {item["key"]: item["position"] for item in items}
 
     def _read_rows(self, keys: list[tuple[str, str]]) -> dict[tuple[str, str], Row]:
         condition = _among("key", (row_key(*key) for key in keys))
-        items = _select(self._open_table(), condition, ["collection", *Row._fields])
+        items = self._select(condition, ["collection", *Row._fields])
         return {
             (collection, item["id"]): Row(**item | {"metadata": json.loads(item["metadata"])})
             for item in items
             if (collection := item.pop("collection")) is not None
         }
 
+    def _select(self, condition: str, columns: list[str], limit: int | None = None) -> list[dict[str, Any]]:
+        return self._read(lambda table: _select(table, condition, columns, limit))
+
+    def _read(self, query: Callable[[Any], list[T]]) -> list[T]:
+        """Run a query on the newest version, and once more if a sweep has removed that meanwhile. The table may be missing."""
+        if (table := self._open_table()) is None:
+            return []
+        version = table.version
+        try:
+            return query(table)
+        except Exception:
+            if (table := self._open_table()) is None:
+                return []
+            if table.version == version:
+                raise
+        return query(table)
+
+    def _maintain(self) -> None:
+        with self._write_lock:
+            self._sweeper.sweep_if_due(self._open_table, self._sync)
+
     def _commit(self, blocks: list[Block]) -> list[Block]:
+        with self._write_lock:
+            return self._apply(blocks)
+
+    def _apply(self, blocks: list[Block]) -> list[Block]:
         for attempts_left in range(_MAX_COMMIT_ATTEMPTS - 1, -1, -1):
             table = self._open_table()
             table = self._create_table() if table is None else table
@@ -132,7 +166,7 @@ class LanceDB(GroupedStore):
             self._sync()
             table.delete(_BLANK)
             _create_index(table)
-            table.optimize(cleanup_older_than=timedelta(minutes=1), compaction_options=_COMPACTION)
+            optimize(table)
         self._sync()
         return valid
 
@@ -177,6 +211,9 @@ class LanceDB(GroupedStore):
         return pa.table(columns, schema=self._schema)
 
     def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
+        return self._read(lambda table: self._search_in(table, collection, vector, limit))
+
+    def _search_in(self, table: Any, collection: str, vector: Vector, limit: int) -> list[Match]:
         def nearest(vector: Vector, distance: str, *columns: str) -> list[dict[str, Any]]:
             query = table.search(vector, vector_column_name="embedding").distance_type(distance)
             query = query.select(["id", "document", "uri", "metadata", "_distance", *columns])
@@ -184,9 +221,6 @@ class LanceDB(GroupedStore):
             items = query.where(f"collection = '{collection}'").limit(limit).to_list(timeout=_TIMEOUT)
             return [item for item in items if item["_distance"] is not None]
 
-        table = self._open_table()
-        if table is None:
-            return []
         items = nearest(vector, _DISTANCES[self._distance])
         if self._distance == "cosine" and (len(items) < limit or items[-1]["_distance"] > 1):
             # LanceDB omits zero vectors, whose cosine is NaN.
@@ -255,9 +289,6 @@ def _create_index(table: Any) -> None:
 
 
 def _select(table: Any, condition: str, columns: list[str], limit: int | None = None) -> list[dict[str, Any]]:
-    """Return the rows of a table, which may be missing."""
-    if table is None:
-        return []
     items: list[dict[str, Any]] = table.search().where(condition).select(columns).limit(limit).to_list(timeout=_TIMEOUT)
     return items
 
