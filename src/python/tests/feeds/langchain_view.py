@@ -31,4 +31,5 @@ def test_retriever_finds_fewer_rows_than_it_asks_for(pipeline, create, ingest):
     exec(example("LangChain on pgvector"), names)  # noqa: S102
     assert [(document.id, document.page_content) for document in names["found"]] == EXPECTED
     assert [document.metadata["chunk"] for document in names["found"]] == [1, 0]
+    assert names["view"].similarity_search("tax", filter={"owner.team": TEAM}) == []
     assert len(names["view"].similarity_search("tax", k=10, filter={"collection": collection})) == 4

@@ -41,6 +41,11 @@ def test_infinity_is_valid_json_in_sqlite(pipeline, create, ingest):
     assert store.search("acme", [1.0])[0].metadata == metadata
 
 
+def test_sqlite_view_is_right_for_an_id_with_nul(pipeline, create, ingest):
+    fill(ingest, create(embed=model("any"), split=str.split), {"id": "a\0é#1", "document": "one two"})
+    assert searchable(pipeline) == [("a\0é#1", 0, "one"), ("a\0é#1", 1, "two")]
+
+
 class TestView:
     def test_view_has_the_chunks_with_the_ids_of_their_documents(self, pipeline, create, ingest):
         metadata = {"score": 1.0 if pipeline.kind == "pgvector" else math.inf}

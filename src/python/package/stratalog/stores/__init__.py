@@ -8,15 +8,17 @@ Each store has a module of its own, so that importing this package loads no data
 * ``stratalog.stores.lancedb.LanceDB``, with the extra ``lancedb``
 * ``stratalog.stores.chroma.Chroma``, with the extra ``chroma-store``
 
-``VectorStore`` describes their common arguments and their ``search``. For another database, implement ``Store``, and
-test it with ``stratalog.testing.check_store``.
+``VectorStore`` describes their common arguments and their ``search``, ``get`` and ``drop``. For another database,
+implement ``Store``, and test it with ``stratalog.testing.check_store``.
 """
 
 from ._embedding.chunks import Split
 from ._embedding.model import Embed, Model
 from ._embedding.with_embeddings import WithEmbeddings
+from ._filter import Where
+from ._match import Match
 from ._protocol import Store, StoredCollection
-from ._vector_store import Distance, Match, VectorStore
+from ._vector_store import Distance, VectorStore
 
 __all__ = [
     "Distance",
@@ -27,5 +29,6 @@ __all__ = [
     "Store",
     "StoredCollection",
     "VectorStore",
+    "Where",
     "WithEmbeddings",
 ]

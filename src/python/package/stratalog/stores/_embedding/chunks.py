@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..._native import LogRecord
 from ...errors import PermanentError
 from ...rows import Row
 
-Split = Callable[[str], Iterable[str]]
-"""A function that returns the chunks of a document."""
+Split = Callable[[str], Iterable[str | tuple[str, Mapping[str, Any]]]]
+"""A function that returns the chunks of a document. Each is a text, or a pair of a text and its own metadata."""
 
 # The keys that this adds to a document's metadata. Every database can filter by such names without quoting them.
 ID = "stratalog_id"
 NUMBER = "stratalog_chunk"
 _COUNT = "stratalog_chunks"
 """In a head, the number of chunks that may exist. It is raised before they are written, and lowered after they are deleted."""
-_RESERVED = ID, NUMBER, _COUNT
+RESERVED = ID, NUMBER, _COUNT
 
 _NUMBERED = re.compile(r"#[0-9]*\Z")
+
+
+class Chunk(NamedTuple):
+    text: str
+    metadata: dict[str, Any]
+    """The chunk's own keys."""
 
 
 def head_id(id: str) -> str:
@@ -45,6 +51,11 @@ def is_head(row: Row) -> bool:
     return {ID, _COUNT} <= (row.metadata or {}).keys()
 
 
+def may_be_part(row: Row) -> bool:
+    """Return whether a row means something else in a table with chunks than in one without."""
+    return head_id(row.id) != row.id or any(key in row.metadata for key in RESERVED)
+
+
 def chunk_ids(id: str, head: Row | None) -> list[str]:
     """Return the IDs of the chunks that a document may have."""
     count = 0 if head is None else int((head.metadata or {}).get(_COUNT, 0))
@@ -52,14 +63,14 @@ def chunk_ids(id: str, head: Row | None) -> list[str]:
 
 
 def own_metadata(metadata: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the document's metadata from that of its head or one of its chunks."""
-    return {key: value for key, value in (metadata or {}).items() if key not in _RESERVED}
+    """Return the metadata of a head or a chunk without the keys that this module adds."""
+    return {key: value for key, value in (metadata or {}).items() if key not in RESERVED}
 
 
 def check_keys(record: LogRecord) -> None:
     """Raise ``PermanentError`` if a record has metadata that its chunks could not keep."""
     metadata = {} if record.operation == "delete" else record.metadata or {}
-    for key in _RESERVED:
+    for key in RESERVED:
         if metadata.get(key) is not None:
             raise PermanentError(f"the metadata key {key!r} is reserved for chunks; rename it")
 
@@ -81,6 +92,7 @@ def to_head(document: Row, count: int) -> Row:
     return document._replace(id=head_id(document.id), embedding=None, metadata=metadata)
 
 
-def to_chunk(document: Row, number: int, text: str) -> Row:
-    metadata = document.metadata | {ID: document.id, NUMBER: number}
-    return Row(chunk_id(document.id, number), document.seq_id, None, text, document.uri, metadata)
+def to_chunk(document: Row, number: int, chunk: Chunk) -> Row:
+    # A key of the document may be a permission, so it wins. SQLite's view needs the number at the end.
+    metadata = chunk.metadata | document.metadata | {ID: document.id, NUMBER: number}
+    return Row(chunk_id(document.id, number), document.seq_id, None, chunk.text, document.uri, metadata)

@@ -27,6 +27,8 @@ class WithEmbeddings:
       with the document's URI and metadata. That also has the document's ID under ``stratalog_id``, and the chunk's number,
       from 0, under ``stratalog_chunk``. A record with either key or ``stratalog_chunks`` is rejected. The row of a
       document whose own ID ends with ``#`` and any digits gets another ``#``. A document with over 10,000 chunks is rejected.
+    * ``split`` may return a pair of a chunk's text and a dict, whose keys only that chunk gets. A key of the document wins. A value
+      is a text, an integer, a finite float, a boolean or a list of one of those, and a key with ``None`` is left out.
     * Another function for ``split`` applies to each document when that next has a record. Its exceptions count like the model's.
     * The table records its model, and whether it has chunks, in the position of a reserved collection. A feed that differs in either,
       or has no model, ends with ``InvalidArgumentError`` before it writes a row. So does one for a table whose vectors came from
@@ -37,7 +39,7 @@ class WithEmbeddings:
     Args:
         embed: A function from a list of texts to their vectors, or a ``Model``.
         dimensions: The length of the store's embeddings. The store would blame the records for vectors of another length.
-        split: A function from a document to its chunks.
+        split: A function from a document to its chunks, each of which is a text, or a pair of a text and its own metadata.
 
     Raises:
         InvalidArgumentError: ``embed``, ``split`` or a method of ``store`` is not a synchronous function.

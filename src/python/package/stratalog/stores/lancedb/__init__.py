@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -23,10 +24,13 @@ from ...rows import Row
 from .._arguments import Vector
 from .._embedding.chunks import Split
 from .._embedding.model import Embed, Model
+from .._filter import Condition
 from .._grouped import Block, GroupedStore, still_valid
 from .._local_files import create_private_directory, sync_file_system
-from .._vector_store import Distance, Match, needs_extra, row_key, to_json
+from .._match import Match
+from .._vector_store import Distance, needs_extra, row_key, to_json
 from ._files import Sweeper, optimize
+from ._where import to_sql
 
 with needs_extra("lancedb"):
     import lancedb
@@ -45,6 +49,8 @@ _GUARD = "version"
 _BLANK = f"collection is null and position is null and key != '{_GUARD}'"
 """The rows that a commit has deleted. It only empties them, because a deletion of its own would not be atomic with the rest."""
 _MAX_COMMIT_ATTEMPTS = 5
+_OVERTAKEN = re.compile("Divide by zero|Retryable commit conflict|Incompatible transaction")
+"""The errors of a guard that has changed, and those of a table or an index that another process is creating too."""
 
 
 class LanceDB(GroupedStore):
@@ -149,17 +155,19 @@ class LanceDB(GroupedStore):
 
     def _apply(self, blocks: list[Block]) -> list[Block]:
         for attempts_left in range(_MAX_COMMIT_ATTEMPTS - 1, -1, -1):
-            table = self._open_table()
-            table = self._create_table() if table is None else table
-            keys = [_GUARD, *(block.collection for block in blocks)]
-            items = {item["key"]: item for item in _select(table, _among("key", keys), ["key", "position", "seq_id"])}
-            valid = still_valid(blocks, {key: item["position"] for key, item in items.items()})
-            version = table.version
             try:
-                self._merge(table, valid, items[_GUARD]["seq_id"] if _GUARD in items else self._add_guard(table))
+                table = self._open_table()
+                table = self._create_table() if table is None else table
+                keys = [_GUARD, *(block.collection for block in blocks)]
+                items = _select(table, _among("key", keys), ["key", "position", "seq_id"])
+                valid = still_valid(blocks, {item["key"]: item["position"] for item in items})
+                version = table.version
+                # Two processes that start a table can each add a guard. The next commit gives both the same value.
+                guards = {item["seq_id"] for item in items if item["key"] == _GUARD}
+                self._merge(table, valid, guards or {self._add_guard(table)})
                 break
             except RuntimeError as error:
-                if "Divide by zero" not in str(error) or not attempts_left:
+                if not _OVERTAKEN.search(str(error)) or not attempts_left:
                     raise
         # Each commit adds files, which slow down reads until they are merged and indexed.
         if table.version // _WRITES_PER_OPTIMIZE > version // _WRITES_PER_OPTIMIZE:
@@ -170,10 +178,11 @@ class LanceDB(GroupedStore):
         self._sync()
         return valid
 
-    def _merge(self, table: Any, blocks: list[Block], guard: int) -> None:
-        """Apply blocks in one commit, which fails if there has been another since ``guard`` was read."""
+    def _merge(self, table: Any, blocks: list[Block], guards: set[int]) -> None:
+        """Apply blocks in one commit, which fails if there has been another since ``guards`` were read."""
         # LanceDB runs a merge again on top of any commit that conflicts with it. A condition can only skip a row, or fail.
-        is_next = f"1 / cast(target.key != '{_GUARD}' or target.seq_id = {guard} as int) = 1"
+        is_unchanged = " or ".join(f"target.seq_id = {guard}" for guard in guards)
+        is_next = f"1 / cast(target.key != '{_GUARD}' or {is_unchanged} as int) = 1"
         merge = table.merge_insert("key").when_matched_update_all(where=is_next).when_not_matched_insert_all()
         if erased := [block.collection for block in blocks if block.is_erased]:
             merge = merge.when_not_matched_by_source_delete(_among("collection", erased))
@@ -210,15 +219,16 @@ class LanceDB(GroupedStore):
         }
         return pa.table(columns, schema=self._schema)
 
-    def _search(self, collection: str, vector: Vector, limit: int) -> list[Match]:
-        return self._read(lambda table: self._search_in(table, collection, vector, limit))
+    def _search(self, collection: str, vector: Vector, limit: int, conditions: list[Condition]) -> list[Match]:
+        where = " and ".join([f"collection = '{collection}'", *to_sql(conditions)])
+        return self._read(lambda table: self._search_in(table, where, vector, limit))
 
-    def _search_in(self, table: Any, collection: str, vector: Vector, limit: int) -> list[Match]:
+    def _search_in(self, table: Any, where: str, vector: Vector, limit: int) -> list[Match]:
         def nearest(vector: Vector, distance: str, *columns: str) -> list[dict[str, Any]]:
             query = table.search(vector, vector_column_name="embedding").distance_type(distance)
             query = query.select(["id", "document", "uri", "metadata", "_distance", *columns])
             # A row without an embedding has no distance. A filter for those would read every embedding twice.
-            items = query.where(f"collection = '{collection}'").limit(limit).to_list(timeout=_TIMEOUT)
+            items = query.where(where).limit(limit).to_list(timeout=_TIMEOUT)
             return [item for item in items if item["_distance"] is not None]
 
         items = nearest(vector, _DISTANCES[self._distance])
@@ -236,6 +246,12 @@ class LanceDB(GroupedStore):
         elif self._distance == "inner_product":  # LanceDB returns one minus the product.
             distance -= 1
         return Match(item["id"], distance, item["document"], item["uri"], json.loads(item["metadata"]))
+
+    def _drop(self) -> None:
+        with self._write_lock:
+            if self._open_table() is not None:
+                self._database.drop_table(self._table)
+                self._sync()
 
     def _open_table(self) -> Any:
         """Open the table's newest version, and check its shape. Return ``None`` if it is missing."""

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from .._embedding.chunks import ID, NUMBER
 from .._vector_store import needs_extra
@@ -14,21 +14,23 @@ from .._vector_store import needs_extra
 with needs_extra("pgvector"):
     from psycopg import Cursor, errors, sql
 
+_SUFFIX = "_searchable"
 _MAX_NAME_BYTES = 63
 """The server cuts off a longer name, which could then be that of another table's view."""
 
-# Our view counts as missing if it calls the function of another name, as after it was renamed or moved.
-_FIND_MISSING = f"""select nspname::text, relname::text, view, existing is not null from pg_class
-    join pg_namespace on pg_namespace.oid = relnamespace, concat(relname, '_searchable') view,
-    format('%%I.%%I', nspname, left(view, {_MAX_NAME_BYTES})) name, to_regclass(name) existing
-    where pg_class.oid = to_regclass(%s) and (existing is null or exists (
-        select from pg_rewrite join pg_depend on objid = pg_rewrite.oid and classid = 'pg_rewrite'::regclass
+_FIND_TABLE = """select nspname::text, relname::text from pg_class
+    join pg_namespace on pg_namespace.oid = relnamespace where pg_class.oid = to_regclass(%s)"""
+# A view is ours if it calls one of our functions. That has another name if the view was renamed or moved.
+_FIND_OBJECTS = f"""select (select prosrc from pg_proc where oid = function), view is not null, (
+        select bool_or(pg_proc.oid is not distinct from function and strpos(pg_get_viewdef(view), 'regnamespace') > 0)
+        from pg_rewrite join pg_depend on objid = pg_rewrite.oid and classid = 'pg_rewrite'::regclass
         join pg_proc on pg_proc.oid = refobjid and refclassid = 'pg_proc'::regclass
-        where ev_class = existing and strpos(prosrc, '{NUMBER}') > 0 and (pronamespace, proname::text) != (relnamespace, view)))"""
+        where ev_class = view and strpos(prosrc, '{NUMBER}') > 0)
+    from to_regclass(%(name)s) view, to_regprocedure(%(name)s || '()') function"""
 
 # A view on the table itself would make `drop table` fail, and would follow the table when that is renamed. The server records no
 # dependency for the text of a function, but inlines it, so a query still uses the indexes. It runs with the rights of its caller.
-_FUNCTION = """create function {view}() returns table (
+_FUNCTION = """create or replace function {view}() returns table (
     collection uuid, id text, chunk integer, embedding vector, document text, uri text, metadata jsonb)
     language sql stable parallel safe as {body}"""
 _BODY = """select collection, case when {is_chunk} then metadata ->> {id} else id end,
@@ -36,31 +38,67 @@ _BODY = """select collection, case when {is_chunk} then metadata ->> {id} else i
     from {table} where embedding is not null"""
 # A table without chunks accepts any value under these keys.
 _IS_CHUNK = """id = (metadata ->> {id}) || '#' || (metadata ->> {number}) and metadata ->> {number} ~ '^[0-9]{{1,9}}$'"""
+# The function's text keeps the schema's name, which another schema can get. A constant in the view follows a rename.
+# Plain SQL can raise an error only through a cast.
+_VIEW = """create or replace view {view} as select * from {view}()
+    where case when {schema}::regnamespace = to_regnamespace({schema}) then true
+    else concat('the schema has been renamed; start the feed of its table to repair this view')::boolean end"""
+
+
+class _Objects(NamedTuple):
+    """What has the name of a table's view."""
+
+    body: str | None
+    """The text of the function, if there is one."""
+    has_relation: bool
+    is_current: bool | None
+    """Whether our view has today's form and calls that function, or ``None`` if there is no view of ours."""
+
+    @property
+    def has_our_function(self) -> bool:
+        return self.body is not None and NUMBER in self.body
+
+    @property
+    def is_taken(self) -> bool:
+        has_other_function = self.body is not None and not self.has_our_function
+        return has_other_function or (self.has_relation and self.is_current is None)
 
 
 def create_view(cursor: Cursor[Any], table: str) -> None:
-    """Create the view of a table, whose name is quoted, unless the view's name is taken or the role must not."""
-    for schema, name, view_name, is_outdated in cursor.execute(_FIND_MISSING, [table]).fetchall():
-        if len(view_name) > _MAX_NAME_BYTES:
-            return
-        view, keys = sql.Identifier(schema, view_name), {"id": ID, "number": NUMBER}
-        is_chunk = sql.SQL(_IS_CHUNK).format(**keys)
-        body = sql.SQL(_BODY).format(table=sql.Identifier(schema, name), is_chunk=is_chunk, **keys)
-        statements = [
-            sql.SQL(_FUNCTION).format(view=view, body=body.as_string(cursor)),
-            sql.SQL("create {} view {view} as select * from {view}()").format(
-                sql.SQL("or replace" if is_outdated else ""), view=view
-            ),
-        ]
-        is_taken = (
-            errors.DuplicateFunction,
-            errors.DuplicateTable,
-            errors.DuplicateObject,
-            errors.UniqueViolation,
-        )
-        for statement in statements:
-            with (
-                suppress(errors.InsufficientPrivilege, errors.UndefinedFunction, *is_taken),
-                cursor.connection.transaction(),
-            ):
-                cursor.connection.execute(statement, prepare=False)
+    """Create or repair the view of a table, whose name is quoted, unless the view's name is taken or the role must not."""
+    [(schema, name)] = cursor.execute(_FIND_TABLE, [table]).fetchall()
+    if len(name + _SUFFIX) > _MAX_NAME_BYTES:
+        return
+    view, keys = sql.Identifier(schema, name + _SUFFIX), {"id": ID, "number": NUMBER}
+    found = _find_objects(cursor, view)
+    is_chunk = sql.SQL(_IS_CHUNK).format(**keys)
+    body = (
+        sql.SQL(_BODY).format(table=sql.Identifier(schema, name), is_chunk=is_chunk, **keys).as_string(cursor)
+    )
+    if found.is_taken or (found.is_current and found.body == body):
+        return
+    is_refused = errors.InsufficientPrivilege, errors.UniqueViolation, errors.DuplicateObject
+    with suppress(*is_refused), cursor.connection.transaction():
+        if found.body != body:
+            cursor.connection.execute(sql.SQL(_FUNCTION).format(view=view, body=body), prepare=False)
+        statement = sql.SQL(_VIEW).format(view=view, schema=sql.Identifier(schema).as_string(cursor))
+        cursor.connection.execute(statement, prepare=False)
+
+
+def drop_view(cursor: Cursor[Any], table: list[str]) -> None:
+    """Drop our view and function of a table, which is given by the parts of its name, and may be missing."""
+    rows = cursor.execute(_FIND_TABLE, [sql.Identifier(*table).as_string(cursor)]).fetchall()
+    *schema, name = rows[0] if rows else table
+    if len(name + _SUFFIX) > _MAX_NAME_BYTES:
+        return
+    view = sql.Identifier(*schema, name + _SUFFIX)
+    found = _find_objects(cursor, view)
+    if found.is_current is not None:
+        cursor.connection.execute(sql.SQL("drop view {}").format(view), prepare=False)
+    if found.has_our_function:
+        cursor.connection.execute(sql.SQL("drop function {}()").format(view), prepare=False)
+
+
+def _find_objects(cursor: Cursor[Any], view: sql.Identifier) -> _Objects:
+    [fields] = cursor.execute(_FIND_OBJECTS, {"name": view.as_string(cursor)}).fetchall()
+    return _Objects(*fields)

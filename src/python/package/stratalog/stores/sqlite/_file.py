@@ -60,11 +60,13 @@ def connect(path: str, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
         try:
             if writes:
                 _create_private_file(path)
-            uri = f"{Path(path).as_uri()}?mode=rw" if writes or _exists(path) else ":memory:"
+            uri = f"{Path(path).as_uri()}?mode=rw" if writes or exists(path) else ":memory:"
             with closing(
                 sqlite3.connect(uri, _TIMEOUT_SECONDS, isolation_level=None, uri=True)
             ) as connection:
                 if writes:
+                    # This affects only a new file. A page of the default 4 KiB often holds one row, and is half empty.
+                    connection.execute("pragma page_size = 16384")
                     # By default, the removal of the journal is not synced, so a power cut can undo the last commit.
                     connection.execute("pragma synchronous = extra")
                     # By default, the text of a deleted row stays in the file until its space is needed.
@@ -74,7 +76,7 @@ def connect(path: str, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
             process.open_paths.remove(path)
 
 
-def _exists(path: str) -> bool:
+def exists(path: str) -> bool:
     """Return whether the file exists, and raise the error if that is unknown or its directory is missing."""
     try:
         os.stat(path)
