@@ -1,40 +1,78 @@
-"""Embeds chunks of documents with MiniLM, and searches those of one team. It writes to the current directory.
+"""Keeps a store equal to a folder of documents, and searches those that some teams may read.
 
-pip install stratalog huggingface-hub onnxruntime 'tokenizers>=1'
-python search_documents.py tests/data/debian-packages-minilm-1000.jsonl.gz sound "write a symphony" [URL]
+    pip install stratalog fastembed semantic-text-splitter
+    python search_documents.py handbook "How many days of leave do I have?" --teams staff sales
+
+Each subfolder is named after the team that may read it, as in handbook/staff/leave.md. The log and the store are
+in the current directory, so a later run embeds only the chunks that have changed.
 """
 
-import gzip
-import json
-import sqlite3
-import sys
+import argparse
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
-import numpy as np
-import onnxruntime
 import stratalog
-from huggingface_hub import hf_hub_download
+from fastembed import TextEmbedding
+from fastembed.common.model_description import ModelSource, PoolingType
+from semantic_text_splitter import MarkdownSplitter
 from stratalog.stores.sqlite import SQLite
-from tokenizers import Tokenizer
 
-sample, team, question, *url = sys.argv[1:]
-tokenizer = Tokenizer.from_pretrained("Xenova/all-MiniLM-L6-v2").compile()
-session = onnxruntime.InferenceSession(hf_hub_download("Xenova/all-MiniLM-L6-v2", "onnx/model.onnx"))
+MODEL = "Xenova/all-MiniLM-L6-v2"
+CHUNK_TOKENS = 200
+"""A chunk must fit in the 256 tokens for which the model is meant."""
 
-
-def embed(text: str) -> np.ndarray:
-    ids = np.array([[id for id in tokenizer.encode(text).ids if id]])  # The ID 0 is padding.
-    vector = session.run(None, {"input_ids": ids, "attention_mask": ids * 0 + 1, "token_type_ids": ids * 0})[
-        0
-    ].sum((0, 1))
-    return vector / np.linalg.norm(vector)
+# This is needed only for a model that is not in FastEmbed's own list.
+TextEmbedding.add_custom_model(
+    MODEL, PoolingType.MEAN, normalization=True, sources=ModelSource(hf=MODEL), dim=384
+)
 
 
-store = SQLite("store.db", dimensions=384, embed=lambda texts: list(map(embed, texts)), split=str.splitlines)
-ingest = stratalog.connect(*url) if url else stratalog.Ingest.open("log")
-with ingest, ingest.feed(store, "sqlite") as feed, gzip.open(sample) as lines:
-    feed.wait_for("acme", ingest.collection("acme").append(map(json.loads, lines))[-1])
-database, query = sqlite3.connect("store.db"), embed(question)
-database.create_function("score", 1, lambda blob: float(np.frombuffer(blob, "<f4") @ query))
-select = """select id, chunk, document from items_searchable
-    where collection = ? and json_extract(metadata, '$.section') = ? order by score(embedding) desc limit 3"""
-print(*database.execute(select, [str(ingest.collection("acme").id), team]), sep="\n")
+def open_store() -> SQLite:
+    encoder = TextEmbedding(MODEL)
+    splitter = MarkdownSplitter.from_callback(encoder.token_count, CHUNK_TOKENS)
+
+    def embed(texts: list[str]) -> list[Any]:
+        return list(encoder.embed(texts))
+
+    def split(document: str) -> Iterator[tuple[str, dict[str, int]]]:
+        for start, text in splitter.chunk_indices(document):
+            yield text, {"line": 1 + document.count("\n", 0, start)}
+
+    return SQLite("store.db", dimensions=encoder.embedding_size, embed=embed, split=split)
+
+
+def read_documents(folder: Path) -> Iterator[dict[str, Any]]:
+    for path in sorted(folder.glob("*/**/*.md")):
+        name = path.relative_to(folder)
+        yield {
+            "id": name.as_posix(),
+            "document": path.read_text(encoding="utf-8"),
+            "metadata": {"team": name.parts[0]},
+        }
+
+
+def sync(folder: Path, store: SQLite, service: str | None) -> None:
+    ingest = stratalog.connect(service) if service else stratalog.Ingest.open("log")
+    with ingest, ingest.feed(store, "search") as feed:
+        result = ingest.collection("documents").replace(read_documents(folder))
+        feed.wait_for("documents", result.last_seq_id)
+    print(f"{result.added} added, {result.changed} changed, {result.deleted} deleted")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("folder", type=Path, help="a folder with a subfolder of Markdown files for each team")
+    parser.add_argument("question")
+    parser.add_argument("--teams", nargs="+", required=True, help="the teams of the person who asks")
+    parser.add_argument("--service", metavar="URL", help="use the log of this service instead of a directory")
+    args = parser.parse_args()
+
+    store = open_store()
+    sync(args.folder, store, args.service)
+    for match in store.search("documents", args.question, limit=3, where={"team": args.teams}):
+        print(f"\n{match.id}, line {match.metadata['line']}:\n{match.document}")
+
+
+if __name__ == "__main__":
+    main()
