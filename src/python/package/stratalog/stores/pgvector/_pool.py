@@ -184,8 +184,13 @@ def _close_pool(pool: ConnectionPool[Any], owner: int) -> None:
         pool.close()
 
 
+def _parse_integer(digits: str) -> int | float:
+    """PostgreSQL writes a large float without an exponent, and no integer in a record has over 64 bits."""
+    return int(digits) if abs(int(digits)) <= 2**63 else float(digits)
+
+
+_DECODER = json.JSONDecoder(parse_int=_parse_integer)
+
+
 def _parse_json(text: str | bytes) -> Any:
-    """Parse metadata. PostgreSQL writes a large float without an exponent, and no integer in a record has over 64 bits."""
-    return json.loads(
-        text, parse_int=lambda digits: int(digits) if abs(int(digits)) <= 2**63 else float(digits)
-    )
+    return _DECODER.decode(text if isinstance(text, str) else text.decode())
