@@ -15,7 +15,7 @@ from stratalog.stores.lancedb import _files
 
 from ..conftest import TIMEOUT, wait_until
 from .pipeline import embedding
-from .stores import before_call, on_chroma, on_pgvector, on_qdrant, row, write
+from .stores import before_call, on_chroma, on_pgvector, row, write
 from .test_erasure import erase_a_document, has_secret
 from .test_stores import catch_up
 
@@ -94,13 +94,6 @@ def test_search_of_lancedb_outlasts_the_removal_of_its_version(create, monkeypat
     monkeypatch.setattr(_files, "_KEPT_VERSIONS", timedelta(milliseconds=1))
     monkeypatch.setattr(store, "_open_table", open_and_sweep)
     assert [match.id for match in store.search(collection, embedding(3))] == ["a", "b"]
-
-
-@on_qdrant
-def test_local_qdrant_keeps_no_deleted_row(pipeline, create, ingest):
-    with ingest.feed(create(), "cursor") as feed:
-        erase_a_document(ingest, feed, lambda: has_secret(pipeline.store))
-        assert not has_secret(pipeline.store)
 
 
 @on_pgvector

@@ -102,6 +102,26 @@ def test_lancedb_is_fed_after_two_workers_have_added_its_guard(pipeline, create)
     assert store.positions() == {collection: "second"}
 
 
+@pytest.mark.parametrize("kind", ["sqlite", *KINDS])
+def test_life_of_a_search_service_needs_no_client_of_the_database(create, ingest):
+    def search(store):
+        return [match.id for match in store.search("acme", "tax", where={"readers": ["ann", "staff"]})]
+
+    acme, readers = ingest.collection("acme"), {"memo": ["ann"], "plan": ["bob"], "note#1": ["staff"]}
+    documents = [{"id": id, "document": "tax", "readers": names} for id, names in readers.items()]
+    with ingest.feed(old := create(embed=model("old"), split=str.split), "old") as feed:
+        feed.wait_for("acme", acme.replace(documents).last_seq_id, TIMEOUT)
+        assert sorted(search(old)) == ["memo", "note#1"]
+        assert [found.id for found in old.get("acme", (listed.id for listed in acme.rows()))] == list(readers)
+        feed.wait_for("acme", acme.replace(documents[1:]).last_seq_id, TIMEOUT)
+        acme.squash()
+    with ingest.feed(new := create(table="new", embed=model("new"), split=str.split), "new") as feed:
+        catch_up(ingest, feed)
+    ingest.retire_cursor("old")
+    old.drop()
+    assert (search(new), new.get("acme", ["memo"]), old.positions()) == (["note#1"], [], {})
+
+
 def test_documented_filter_finds_what_the_reader_may_see(create, ingest):
     def record(id, readers, language):
         return {"id": id, "document": "holiday policy", "readers": readers, "language": language}
