@@ -203,6 +203,23 @@ def test_get_works_on_a_standby_and_beside_a_writer(pipeline, postgres, create, 
     assert [found.document for found in create().get("acme", ["a"])] == ["one two"]
 
 
+@on_chroma
+def test_chroma_filters_more_rows_than_one_query_can_return(create, monkeypatch):
+    def refuse_many(self, **options):
+        assert options["n_results"] <= 20, "too many SQL variables"
+        return query(self, **options)
+
+    query = chromadb.Collection.query
+    monkeypatch.setattr(chromadb.Collection, "query", refuse_many)
+    monkeypatch.setattr(chroma, "_MAX_RESULTS", 20)
+    monkeypatch.setattr(chroma, "_PAGE_SIZE", 7)
+    store = create(dimensions=2, distance="l2")
+    collection = write_line(store, [{"#k": n, "team": 1 if n > 90 else 1.0} for n in range(100)])
+    write(store, collection, [row("no embedding", team=1)._replace(embedding=None)])
+    assert find(store, collection, {"#k": [99, 5, 50]}) == [5, 50, 99]
+    assert find(store, collection, {"team": 1}) == list(range(91, 100))
+
+
 def fill_chroma_after_a_deleted_collection(pipeline, store):
     """Return a collection whose rows have the places of deleted ones that had lists."""
     write_line(store, [{"readers": ["ann"], "tags": ["old"]}] * 3)

@@ -36,6 +36,10 @@ class Condition:
         return any(isinstance(item, str | int) and (type(item), item) in self._typed for item in items)
 
 
+def matches_all(conditions: list[Condition], metadata: Mapping[str, Any]) -> bool:
+    return all(condition.matches(metadata) for condition in conditions)
+
+
 def to_conditions(where: Where | None) -> list[Condition]:
     """Check a filter, and return the conditions that a row must all match."""
     if where is None:
