@@ -286,6 +286,25 @@ def test_drop_spares_the_objects_of_the_application(pipeline, create, ingest):
 
 
 @on_pgvector
+@pytest.mark.parametrize("select", ["* from items_searchable() where id = 'b'", "id from items_searchable()"])
+def test_view_that_the_application_has_narrowed_is_left_alone(pipeline, create, ingest, select):
+    fill(ingest, create(dimensions=1), {"id": "a", "embedding": [1.0]})
+    execute(pipeline, f"drop view items_searchable; create view items_searchable as select {select}")
+    before = execute(pipeline, definition := "select pg_get_viewdef('items_searchable')")
+    fill(ingest, create(dimensions=1), {"id": "b", "embedding": [1.0]})
+    assert execute(pipeline, definition) == before
+
+
+@on_pgvector
+def test_start_of_a_feed_does_not_wait_for_a_reader_of_the_view(pipeline, create, ingest):
+    fill(ingest, create(dimensions=1), {"id": "a", "embedding": [1.0]})
+    with psycopg.connect(pipeline.store) as reader:
+        reader.execute("select from items_searchable")
+        fill(ingest, create(dimensions=1), {"id": "b", "embedding": [1.0]})
+    assert len(searchable(pipeline)) == 2
+
+
+@on_pgvector
 @pytest.mark.parametrize("is_old", [False, True])
 def test_view_of_a_renamed_schema_never_reads_the_next_table(pipeline, create, ingest, is_old):
     if is_old:

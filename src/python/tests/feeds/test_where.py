@@ -123,7 +123,7 @@ class TestWhere:
         for key in keys:
             assert find(store, collection, {key: 1}, 4) == [300, 301, 302, 303]
 
-    @pytest.mark.parametrize("count", [1500, 20_000])
+    @pytest.mark.parametrize("count", [1500, 4000, 20_000])
     def test_list_may_have_many_values(self, create, count):
         store = create(dimensions=2, distance="l2")
         collection = write_line(store, [{"readers": ["ann"]}, {"readers": ["group 7"]}, {"readers": 1499}])

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -20,9 +21,9 @@ _MAX_NAME_BYTES = 63
 
 _FIND_TABLE = """select nspname::text, relname::text from pg_class
     join pg_namespace on pg_namespace.oid = relnamespace where pg_class.oid = to_regclass(%s)"""
-# A view is ours if it calls one of our functions. That has another name if the view was renamed or moved.
-_FIND_OBJECTS = f"""select (select prosrc from pg_proc where oid = function), view is not null, (
-        select bool_or(pg_proc.oid is not distinct from function and strpos(pg_get_viewdef(view), 'regnamespace') > 0)
+# A view that was renamed or moved calls a function of ours that has another name.
+_FIND_OBJECTS = f"""select (select prosrc from pg_proc where oid = function), view is not null, pg_get_viewdef(view), (
+        select bool_or(pg_proc.oid is not distinct from function)
         from pg_rewrite join pg_depend on objid = pg_rewrite.oid and classid = 'pg_rewrite'::regclass
         join pg_proc on pg_proc.oid = refobjid and refclassid = 'pg_proc'::regclass
         where ev_class = view and strpos(prosrc, '{NUMBER}') > 0)
@@ -43,6 +44,11 @@ _IS_CHUNK = """id = (metadata ->> {id}) || '#' || (metadata ->> {number}) and me
 _VIEW = """create or replace view {view} as select * from {view}()
     where case when {schema}::regnamespace = to_regnamespace({schema}) then true
     else concat('the schema has been renamed; start the feed of its table to repair this view')::boolean end"""
+_PRINTED_VIEW = re.compile(
+    r"\s*SELECT( +\S+,\n){6} +\S+\s+FROM [^\n]+\(\) \S+\([a-z, ]+\)"
+    r"(?P<check>\s+WHERE\s+CASE[^;]+has been renamed;[^;]+END)?;"
+)
+"""How the server prints our view. That of an earlier release lacks the check of the schema."""
 
 
 class _Objects(NamedTuple):
@@ -51,8 +57,20 @@ class _Objects(NamedTuple):
     body: str | None
     """The text of the function, if there is one."""
     has_relation: bool
-    is_current: bool | None
-    """Whether our view has today's form and calls that function, or ``None`` if there is no view of ours."""
+    definition: str | None
+    """The query of the view, if the relation is one."""
+    calls_function: bool | None
+    """Whether the view calls that function rather than another of ours, or ``None`` if it calls none of ours."""
+
+    @property
+    def has_our_view(self) -> bool:
+        """A view that the application has changed is its own, and may hide rows on purpose."""
+        return self.calls_function is not None and bool(_PRINTED_VIEW.fullmatch(self.definition or ""))
+
+    @property
+    def is_current(self) -> bool:
+        printed = _PRINTED_VIEW.fullmatch(self.definition or "")
+        return bool(self.calls_function and printed and printed["check"])
 
     @property
     def has_our_function(self) -> bool:
@@ -61,7 +79,7 @@ class _Objects(NamedTuple):
     @property
     def is_taken(self) -> bool:
         has_other_function = self.body is not None and not self.has_our_function
-        return has_other_function or (self.has_relation and self.is_current is None)
+        return has_other_function or (self.has_relation and not self.has_our_view)
 
 
 def create_view(cursor: Cursor[Any], table: str) -> None:
@@ -93,7 +111,7 @@ def drop_view(cursor: Cursor[Any], table: list[str]) -> None:
         return
     view = sql.Identifier(*schema, name + _SUFFIX)
     found = _find_objects(cursor, view)
-    if found.is_current is not None:
+    if found.has_our_view:
         cursor.connection.execute(sql.SQL("drop view {}").format(view), prepare=False)
     if found.has_our_function:
         cursor.connection.execute(sql.SQL("drop function {}()").format(view), prepare=False)
