@@ -123,6 +123,12 @@ class TestWhere:
         for key in keys:
             assert find(store, collection, {key: 1}, 4) == [300, 301, 302, 303]
 
+    def test_large_whole_float_is_no_integer(self, create):
+        store = create(dimensions=2, distance="l2")
+        values = [1e18, [-1e16, 1e18], 10**18, '" 1e+18']
+        collection = write_line(store, [{"size": value} for value in values])
+        assert find(store, collection, {"size": [10**18, -(10**16), '" 1e+18']}) == [2, 3]
+
     @pytest.mark.parametrize("count", [1500, 4000, 20_000])
     def test_list_may_have_many_values(self, create, count):
         store = create(dimensions=2, distance="l2")

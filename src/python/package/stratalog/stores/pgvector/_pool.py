@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import re
@@ -16,6 +15,7 @@ from typing import Any, TypeVar
 
 from ...errors import InvalidArgumentError, TimedOutError
 from .._vector_store import needs_extra
+from ._jsonb import from_jsonb
 from ._watchdog import Watchdog
 
 with needs_extra("pgvector"):
@@ -121,7 +121,7 @@ class Pool:
                         connection.execute(begin, prepare=False)
                     has_written = writes
                     with connection.cursor(binary=True, row_factory=tuple_row) as cursor:
-                        set_json_loads(_parse_json, cursor)
+                        set_json_loads(from_jsonb, cursor)
                         result = work(cursor)
                     connection.commit()
                     return result
@@ -182,15 +182,3 @@ def _close_pool(pool: ConnectionPool[Any], owner: int) -> None:
     # In a child, this would end the parent's sessions.
     if os.getpid() == owner:
         pool.close()
-
-
-def _parse_integer(digits: str) -> int | float:
-    """PostgreSQL writes a large float without an exponent, and no integer in a record has over 64 bits."""
-    return int(digits) if abs(int(digits)) <= 2**63 else float(digits)
-
-
-_DECODER = json.JSONDecoder(parse_int=_parse_integer)
-
-
-def _parse_json(text: str | bytes) -> Any:
-    return _DECODER.decode(text if isinstance(text, str) else text.decode())
