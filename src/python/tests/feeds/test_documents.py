@@ -16,7 +16,7 @@ from ..test_docs import CODE_BLOCK
 from .pipeline import ROOT
 from .test_labels import model
 
-_, HOSTED_MODEL = CODE_BLOCK.findall((ROOT / "docs/guide/documents.md").read_text())
+*_, HOSTED_MODEL = CODE_BLOCK.findall((ROOT / "docs/guide/documents.md").read_text())
 
 
 class Service(BaseHTTPRequestHandler):
