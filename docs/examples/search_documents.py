@@ -3,11 +3,13 @@
     pip install stratalog fastembed semantic-text-splitter
     python search_documents.py handbook "How many days of leave do I have?" --teams staff sales
 
-Each subfolder is named after the team that may read it, as in handbook/staff/leave.md. The log and the store are
-in the current directory, so a later run embeds only the chunks that have changed.
+Each subfolder is named after the team that may read it, as in handbook/staff/leave.md. Only the Markdown files
+in those are read. The log and the store are in the current directory, so a later run embeds only the chunks that
+have changed.
 """
 
 import argparse
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -43,13 +45,15 @@ def open_store() -> SQLite:
 
 
 def read_documents(folder: Path) -> Iterator[dict[str, Any]]:
-    for path in sorted(folder.glob("*/**/*.md")):
+    for path in sorted(folder.glob("*/**/*")):
+        if path.suffix.lower() != ".md" or path.name.startswith("."):
+            continue
+        try:
+            text = path.read_text(encoding="utf-8-sig")
+        except UnicodeDecodeError:
+            sys.exit(f"{path} is not in UTF-8; save it in that encoding, and sync again")
         name = path.relative_to(folder)
-        yield {
-            "id": name.as_posix(),
-            "document": path.read_text(encoding="utf-8"),
-            "metadata": {"team": name.parts[0]},
-        }
+        yield {"id": name.as_posix(), "document": text, "metadata": {"team": name.parts[0]}}
 
 
 def sync(folder: Path, store: SQLite, service: str | None) -> None:
@@ -67,6 +71,8 @@ def main() -> None:
     parser.add_argument("--teams", nargs="+", required=True, help="the teams of the person who asks")
     parser.add_argument("--service", metavar="URL", help="use the log of this service instead of a directory")
     args = parser.parse_args()
+    if not any(read_documents(args.folder)):
+        parser.error(f"{args.folder} is not a folder with Markdown files in its subfolders")
 
     store = open_store()
     sync(args.folder, store, args.service)
