@@ -123,6 +123,26 @@ class TestWhere:
         for key in keys:
             assert find(store, collection, {key: 1}, 4) == [300, 301, 302, 303]
 
+    @pytest.mark.parametrize("distance", ["cosine", "l2", "inner_product"])
+    def test_limit_is_reached_beside_many_copies_of_a_vector(self, create, distance):
+        # The copies cut the other rows off in an HNSW index.
+        store = create(dimensions=384, distance=distance)
+        *others, copied = np.random.default_rng(1).normal(size=(4, 384))
+        rows = [Row(str(n), 1, vector, None, None, {"team": "red"}) for n, vector in enumerate(others)]
+        rows += (Row(f"copy {n}", 1, copied, None, None, {"team": "blue"}) for n in range(600))
+        rows.append(Row("no vector", 1, None, None, None, {"team": "red"}))
+        with store.open(collection := str(uuid4())) as stored:
+            stored.write(Changes(rows, []), "position")
+        expected = {
+            "cosine": 1 - others @ copied / np.linalg.norm(others, axis=1) / np.linalg.norm(copied),
+            "l2": np.linalg.norm(others - copied, axis=1),
+            "inner_product": -(others @ copied),
+        }[distance]
+        matches = store.search(collection, copied, 3, where={"team": "red"})
+        assert [int(match.id) for match in matches] == list(np.argsort(expected))
+        assert [match.distance for match in matches] == pytest.approx(sorted(expected), abs=1e-3)
+        assert len(store.search(collection, copied, 700)) == 603
+
     def test_large_whole_float_is_no_integer(self, create):
         store = create(dimensions=2, distance="l2")
         values = [1e18, [-1e16, 1e18], 10**18, '" 1e+18']

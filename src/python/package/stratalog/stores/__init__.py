@@ -12,13 +12,14 @@ Each store has a module of its own, so that importing this package loads no data
 implement ``Store``, and test it with ``stratalog.testing.check_store``.
 """
 
+from ._distances import Distance
 from ._embedding.chunks import Split
 from ._embedding.model import Embed, Model
 from ._embedding.with_embeddings import WithEmbeddings
 from ._filter import Where
 from ._match import Match
 from ._protocol import Store, StoredCollection
-from ._vector_store import Distance, VectorStore
+from ._vector_store import VectorStore
 
 __all__ = [
     "Distance",

@@ -22,13 +22,14 @@ import numpy as np
 from ...errors import InvalidArgumentError, RepairError
 from ...rows import Row
 from .._arguments import Vector
+from .._distances import Distance
 from .._embedding.chunks import Split
 from .._embedding.model import Embed, Model
 from .._filter import Condition
 from .._grouped import Block, GroupedStore, still_valid
 from .._local_files import create_private_directory, sync_file_system
 from .._match import Match
-from .._vector_store import Distance, needs_extra, row_key, to_json
+from .._vector_store import needs_extra, row_key, to_json
 from ._files import Sweeper, optimize
 from ._where import to_sql
 
