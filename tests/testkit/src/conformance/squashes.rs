@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use stratalog::ingest::{Collection, OperationRecord, SquashReport};
 use stratalog::internal::{AppendOptions, SquashWatcher};
-use stratalog::{Condition, Error, LogOffset, Result};
+use stratalog::{Condition, Error, LogOffset, Result, SeqId};
 
 use super::rows::{Table, apply, contents, materialized, random_record, rows};
 use super::support::*;
@@ -153,10 +153,21 @@ pub(super) fn squash_revives_no_deleted_collection(ingest: &Client) -> TestResul
         let result = handle.append(([record(0)], &options));
         deletion.join()?.remove(0)?;
         // A lost response makes the client repeat a batch that has been deleted since.
-        let may_be_repeated = ingest.loses_responses && matches!(result, Err(Error::SequenceReused { .. }));
+        let may_be_repeated = ingest.loses_responses && matches!(result, Err(Error::OutcomeUnknown { .. }));
         assert!(matches!(result, Ok(_) | Err(Error::Deleted { .. })) || may_be_repeated, "{result:?}");
         assert!(handle.log_offsets()?.is_empty());
     }
+    Ok(())
+}
+
+pub(super) fn batch_that_follows_a_lost_record_conflicts(ingest: &Client) -> TestResult {
+    let handle = ingest.collection(collection(1));
+    let appended = handle.append([record(0)])?;
+    let condition = Condition::NoneWritten { ids: vec![record(1).id], since: appended.first_log_offset };
+    let after = Some(SeqId(appended.first_seq_id.0 + (1 << 40)));
+    let options = AppendOptions { condition: Some(condition), after, ..AppendOptions::default() };
+    assert_err!(handle.append(([record(1)], &options)), Error::Conflict { .. });
+    assert_eq!(handle.append([record(1)])?.first_log_offset, LogOffset(2));
     Ok(())
 }
 

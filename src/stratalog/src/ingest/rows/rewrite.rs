@@ -108,7 +108,8 @@ impl Rewriter {
                     let (first, second) = rows.split_at(rows.len() / 2);
                     return Ok(self.append(plan, first)? + self.append(plan, second)?);
                 }
-                Err(Error::IdConflict { .. }) if Instant::now() < deadline => {}
+                // If the log has lost the last record, the next read says so.
+                Err(Error::IdConflict { .. } | Error::Conflict { .. }) if Instant::now() < deadline => {}
                 result => return result,
             }
         }
