@@ -13,6 +13,7 @@ pub mod frozen;
 pub mod many_segments;
 pub mod mirror;
 pub mod network;
+pub mod own_process;
 pub mod pull;
 pub mod records;
 pub mod shared_syncs;
@@ -21,6 +22,7 @@ pub mod store;
 pub mod takeover;
 #[cfg(unix)]
 pub mod unprivileged;
+pub mod waiting_tasks;
 pub mod wrapped;
 
 use std::collections::BTreeMap;

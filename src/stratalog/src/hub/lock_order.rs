@@ -15,3 +15,5 @@ pub(super) const TASK: Rank = Rank::new(Layer::Hub, 4, "hub: task");
 pub(super) const PROGRESS: Rank = Rank::new(Layer::Hub, 5, "hub: progress");
 pub(super) const CURSOR: Rank = Rank::new(Layer::Hub, 6, "hub: cursor");
 pub(super) const WAKER: Rank = Rank::new(Layer::Hub, 7, "hub: waker");
+#[cfg(feature = "async")]
+pub(super) const ALARMS: Rank = Rank::new(Layer::Hub, 8, "hub: alarms");

@@ -51,7 +51,7 @@ struct Owner {
     threads: Arc<Threads>,
     process: ProcessGuard,
     #[cfg(feature = "async")]
-    calls: Mutex<unblock::Calls>,
+    calls: Arc<Mutex<unblock::Calls>>,
 }
 
 impl Pool {
@@ -89,7 +89,7 @@ impl Pool {
             threads,
             process: ProcessGuard::new(),
             #[cfg(feature = "async")]
-            calls: Mutex::default(),
+            calls: Arc::default(),
         });
         *shared = Arc::downgrade(&owner);
         Ok(Pool(owner))

@@ -12,10 +12,16 @@ use crate::sync::Mutex;
 /// Further calls wait for one of these to finish, so that a frozen disk does not use up all threads.
 const MAX_CONCURRENT_CALLS: usize = 500;
 
-#[derive(Default)]
 pub(super) struct Calls {
+    limit: usize,
     running: usize,
     waiting: VecDeque<Runnable>,
+}
+
+impl Default for Calls {
+    fn default() -> Self {
+        Calls { limit: MAX_CONCURRENT_CALLS, running: 0, waiting: VecDeque::new() }
+    }
 }
 
 /// Runs the blocking calls of one handle, and keeps their threads from ending between two calls.
@@ -23,9 +29,17 @@ pub(super) struct Calls {
 pub(crate) struct BlockingPool {
     /// The pools that have been used. There are several only if the callers differ in priority or CPU affinity.
     used: Mutex<Vec<Pool>>,
+    /// Set if the calls have a limit of their own, instead of that of the pool.
+    calls: Option<Arc<Mutex<Calls>>>,
 }
 
 impl BlockingPool {
+    /// Returns one that runs at most this many calls at once.
+    pub(crate) fn with_threads(limit: usize) -> Self {
+        let calls = Some(Arc::new(Mutex::new(Calls { limit, ..Calls::default() })));
+        BlockingPool { calls, ..BlockingPool::default() }
+    }
+
     /// Starts `call` on another thread, and returns a future for its result. Dropping the future cancels the
     /// call, unless it has started.
     ///
@@ -38,11 +52,12 @@ impl BlockingPool {
         // The future completes in its first poll, so it is never scheduled again.
         let (call, task) =
             Builder::new().propagate_panic(true).spawn(|()| async { call() }, drop::<Runnable>);
-        let mut calls = pool.0.calls.lock();
-        if calls.running < MAX_CONCURRENT_CALLS {
-            let owner = pool.clone();
+        let queue = self.calls.as_ref().unwrap_or(&pool.0.calls);
+        let mut calls = queue.lock();
+        if calls.running < calls.limit {
+            let queue = Arc::clone(queue);
             pool.spawn(move || {
-                while let Some(call) = next_call(&owner) {
+                while let Some(call) = next_call(&queue) {
                     call.run();
                 }
             })?;
@@ -63,8 +78,8 @@ impl BlockingPool {
 }
 
 /// Returns `None` if the calling job should finish.
-fn next_call(pool: &Pool) -> Option<Runnable> {
-    let mut calls = pool.0.calls.lock();
+fn next_call(queue: &Mutex<Calls>) -> Option<Runnable> {
+    let mut calls = queue.lock();
     let call = calls.waiting.pop_front();
     calls.running -= usize::from(call.is_none());
     call

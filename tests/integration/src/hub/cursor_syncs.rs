@@ -1,12 +1,13 @@
 //! Tests that saving a consumer's position adds no sync to those of a producer.
 
-use std::sync::Arc;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{Log, Start, SubscribeOptions};
-use testkit::wrapped::{SlowSyncs, WrappedStorage};
+use testkit::wrapped::{Gate, SlowSyncs, WrappedStorage};
 use testkit::{TIMEOUT, open, quiet_options, spawn_with, stream, wait_until};
 
 const BATCHES: u64 = 20;
@@ -65,4 +66,54 @@ fn separate_advances_and_purges_share_them_too() {
     assert_one_sync_per_batch(&log);
     log.stream(stream(1)).append(["last"]).unwrap();
     consumer.join().unwrap();
+}
+
+/// The save would share the sync after the one that is under way, and the consumer would get each batch that much later.
+#[test]
+fn consumer_waits_for_the_batch_that_is_being_synced_before_it_saves() {
+    let (syncs, callbacks) = (Gate::default(), Gate::default());
+    // A turn ends after 100 ms in any case, which a busy machine can exceed.
+    let is_delivered_before_a_save = || {
+        let log = quiet_options().open_storage(syncs.before("sync", &MemoryStorage::new())).unwrap();
+        let orders = log.stream(stream(1));
+        let (cursor, gate, (saved, saves)) = (orders.cursor("c"), callbacks.clone(), mpsc::channel());
+        let consume = move |_: &[_]| {
+            saved.send(cursor.get()?.map(|cursor| cursor.log_offset))?;
+            gate.pass();
+            Ok(())
+        };
+        let subscription = orders.subscribe(Start::cursor("c"), consume).unwrap();
+        callbacks.close();
+        orders.append(["first"]).unwrap();
+        let before = saves.recv_timeout(TIMEOUT).unwrap();
+        syncs.close();
+        let producer = spawn_with(&orders, |orders| orders.append(["second"]).unwrap().first_seq_id);
+        syncs.wait_until_blocked();
+        callbacks.open();
+        wait_until("the first batch is consumed", || subscription.status().delivered == 1);
+        thread::sleep(Duration::from_millis(10));
+        syncs.open();
+        let second = producer.join().unwrap();
+        let is_unsaved = saves.recv_timeout(TIMEOUT).unwrap() == before;
+        let is_saved = || orders.cursor("c").get().unwrap().unwrap().seq_id == second;
+        wait_until("the cursor is saved once no batch follows", is_saved);
+        is_unsaved
+    };
+    assert!((0..20).any(|_| is_delivered_before_a_save()));
+}
+
+#[test]
+fn cursor_is_saved_beside_a_producer_that_never_pauses() {
+    let syncs = SlowSyncs(Duration::from_millis(5));
+    let log = open(&quiet_options(), &WrappedStorage::new(Arc::new(MemoryStorage::new()), syncs));
+    let orders = log.stream(stream(1));
+    let _subscription = orders.subscribe(Start::cursor("c"), |_| Ok(())).unwrap();
+    let mut saved = BTreeSet::new();
+    let mut in_flight = VecDeque::new();
+    wait_until("the cursor has moved three times", || {
+        in_flight.extend((in_flight.len()..2).map(|_| orders.submit(["a"]).unwrap()));
+        in_flight.pop_front().unwrap().wait().unwrap();
+        saved.insert(orders.cursor("c").get().unwrap().map(|cursor| cursor.log_offset));
+        saved.len() > 3
+    });
 }

@@ -1,6 +1,7 @@
 //! Tests for subscriptions and pull consumers.
 
 mod acknowledgements;
+mod async_waits;
 mod batch_stream;
 mod collections;
 mod cursor_syncs;

@@ -25,25 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use stratalog::Log;
-
-/// Runs the calling test again in a new process, which calls `test`.
-fn in_own_process(test: impl FnOnce()) {
-    rerun_with(Command::new(std::env::current_exe().unwrap()), test);
-}
-
-/// Like [`in_own_process`], but starts this program through `command`.
-fn rerun_with(mut command: Command, test: impl FnOnce()) {
-    const IS_CHILD: &str = "STRATALOG_TEST_CHILD";
-    if std::env::var_os(IS_CHILD).is_some() {
-        return test();
-    }
-    command
-        .args(["--exact", thread::current().name().unwrap(), "--nocapture", "--include-ignored"])
-        .env(IS_CHILD, "1");
-    let output = command.output().unwrap();
-    let passed = String::from_utf8_lossy(&output.stdout).contains("1 passed");
-    assert!(passed, "{}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
-}
+use testkit::own_process::{in_own_process, rerun_with};
 
 #[test]
 #[cfg_attr(windows, ignore = "Windows has no fork")]

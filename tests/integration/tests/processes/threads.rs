@@ -15,6 +15,7 @@ use stratalog::{
     Delivery, Durability, Log, LogOffset, Options, PullOptions, Retention, SeqId, Start, SubscribeOptions,
     Subscription, SubscriptionState,
 };
+use testkit::waiting_tasks::{TASKS, WaitingTasks};
 use testkit::wrapped::{Gate, HookedStorage, no_hook};
 use testkit::{
     batch, manual_options, open, quiet_options, read_all, small_options, stream, thread_count, wait_until,
@@ -353,5 +354,16 @@ fn hung_sink_leaves_threads_and_descriptors_to_the_producers() {
         sink.open();
         wait_until("every collection recovers", || all.status().unwrap().is_empty());
         ingest.close().unwrap();
+    });
+}
+
+#[test]
+fn ten_thousand_waiting_tasks_share_few_threads() {
+    in_own_process(|| {
+        let directory = tempfile::tempdir().unwrap();
+        let ingest = Ingest::open(directory.path()).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let tasks = WaitingTasks::new(&ingest);
+        runtime.block_on(futures_util::future::join_all((0..TASKS).map(|number| tasks.run(number))));
     });
 }

@@ -173,6 +173,20 @@ impl CollectionCursor {
         self.wait_while(seq_id, deadline, || true).map(drop)
     }
 
+    /// Like [`wait_for`](Self::wait_for), but holds no thread while it waits. Requires the `async` feature.
+    ///
+    /// [`Subscription::wait_for_async`](crate::Subscription::wait_for_async) says when the task is woken.
+    ///
+    /// # Errors
+    /// See [`wait_for`](Self::wait_for).
+    #[cfg(feature = "async")]
+    pub async fn wait_for_async(&self, seq_id: SeqId, timeout: impl Into<Option<Duration>>) -> Result<()> {
+        let Collection { ingest, name: stream, .. } = &self.collection;
+        let awaited = crate::hub::Awaited { stream, consumer: &self.name, seq_id, timeout: timeout.into() };
+        let cursor = self.collection.cursor(&self.name);
+        ingest.0.hub.wait_async(awaited, move |timeout| cursor.wait_for(seq_id, timeout)).await
+    }
+
     /// Like [`wait_for`](Self::wait_for), but returns `false` once `condition` no longer holds.
     pub(in crate::ingest) fn wait_while(
         &self,

@@ -330,6 +330,24 @@ impl Ingest {
         self.0.hub.wait_for(id, seq_id, timeout.into())
     }
 
+    /// Like [`wait_for`](Self::wait_for), but holds no thread while it waits. Requires the `async` feature.
+    ///
+    /// [`Subscription::wait_for_async`](crate::Subscription::wait_for_async) says when the task is woken.
+    ///
+    /// # Errors
+    /// See [`wait_for`](Self::wait_for).
+    #[cfg(feature = "async")]
+    pub async fn wait_for_async(
+        &self,
+        id: &SubscriptionId,
+        seq_id: SeqId,
+        timeout: impl Into<Option<Duration>>,
+    ) -> Result<()> {
+        self.0.backend.check_open()?;
+        let subscription = self.0.hub.find_awaited(id, seq_id)?;
+        self.0.hub.until_consumed(&subscription, seq_id, timeout.into()).await
+    }
+
     /// Returns the status of a subscription, or `None` if the ID is unknown.
     pub fn subscription(&self, id: &SubscriptionId) -> Result<Option<SubscriptionStatus>> {
         self.0.backend.check_open()?;

@@ -17,7 +17,7 @@ mod deadlines;
 mod range_ends;
 mod table;
 mod timer;
-mod waiters;
+pub(super) mod waiters;
 mod workers;
 
 use std::sync::{Arc, Weak};

@@ -8,7 +8,7 @@ use crate::sync::atomic::{Ordering, fence};
 use crate::sync::{Instant, thread};
 
 /// The number of consecutive failures that ends a wait without a timeout.
-const MAX_AWAITED_ATTEMPTS: u32 = 10;
+pub(crate) const MAX_AWAITED_ATTEMPTS: u32 = 10;
 
 impl Scheduler {
     /// Waits for a subscription to reach `upto`, or claims it if no other thread is running it.
