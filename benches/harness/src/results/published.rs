@@ -86,6 +86,7 @@ fn appends() -> Vec<Table> {
         ("okaywal", "okaywal"),
         ("raft-engine", "raft-engine"),
         ("open-wal", "open-wal"),
+        ("nodedb-wal", "nodedb-wal"),
         ("RocksDB", "rocksdb"),
         ("SQLite", "sqlite"),
     ];
@@ -116,8 +117,8 @@ fn appends() -> Vec<Table> {
             .each(GROWING, rate)
             .column("Ratio", BEST)
             .column("Bare disk", rate("baseline-new-blocks")),
-        Table::new("durable-latency", RUNS, "p50 / p99, ms", LATENCY)
-            .each(GROWING, |engine| Medians(engine, &[P50Micros, P99Micros])),
+        Table::new("durable-latency", RUNS, "p50 / p99 / p99.9, ms", LATENCY)
+            .each(GROWING, |engine| Medians(engine, &[P50Micros, P99Micros, P999Micros])),
         Table::new("recycling", &["recycling"], "Records/s", &DURABLE[2..4])
             .each(RECYCLING, rate)
             .column("Ratio", RatioToBest("stratalog-recycling"))

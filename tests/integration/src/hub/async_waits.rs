@@ -94,14 +94,14 @@ async fn callback_of_a_later_batch_does_not_hold_up_the_wait() {
     let cursor = log.stream(stream(1)).cursor("c").get();
     drop(release);
     result.unwrap();
-    assert_eq!(cursor.unwrap().unwrap().seq_id, seq_id);
+    assert_eq!(cursor.unwrap().seq_id, seq_id);
 }
 
 #[tokio::test]
 async fn failing_consumer_ends_a_wait_with_or_without_a_timeout() {
     let log = memory_log();
     let seq_id = log.stream(stream(1)).append(["a"]).unwrap().first_seq_id;
-    let options = SubscribeOptions::from(SeqId(0)).max_backoff(Duration::from_millis(1));
+    let options = SubscribeOptions::from(SeqId(0)).max_backoff(Duration::from_millis(10));
     let subscription = log.stream(stream(1)).subscribe(options, |_| Err("the sink is down".into())).unwrap();
     for timeout in [None, Some(SHORT)] {
         let result = subscription.wait_for_async(seq_id, timeout).await;

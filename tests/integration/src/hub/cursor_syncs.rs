@@ -78,7 +78,7 @@ fn consumer_waits_for_the_batch_that_is_being_synced_before_it_saves() {
         let orders = log.stream(stream(1));
         let (cursor, gate, (saved, saves)) = (orders.cursor("c"), callbacks.clone(), mpsc::channel());
         let consume = move |_: &[_]| {
-            saved.send(cursor.get()?.map(|cursor| cursor.log_offset))?;
+            saved.send(cursor.get().map(|cursor| cursor.log_offset))?;
             gate.pass();
             Ok(())
         };
@@ -95,7 +95,7 @@ fn consumer_waits_for_the_batch_that_is_being_synced_before_it_saves() {
         syncs.open();
         let second = producer.join().unwrap();
         let is_unsaved = saves.recv_timeout(TIMEOUT).unwrap() == before;
-        let is_saved = || orders.cursor("c").get().unwrap().unwrap().seq_id == second;
+        let is_saved = || orders.cursor("c").get().unwrap().seq_id == second;
         wait_until("the cursor is saved once no batch follows", is_saved);
         is_unsaved
     };
@@ -113,7 +113,7 @@ fn cursor_is_saved_beside_a_producer_that_never_pauses() {
     wait_until("the cursor has moved three times", || {
         in_flight.extend((in_flight.len()..2).map(|_| orders.submit(["a"]).unwrap()));
         in_flight.pop_front().unwrap().wait().unwrap();
-        saved.insert(orders.cursor("c").get().unwrap().map(|cursor| cursor.log_offset));
+        saved.insert(orders.cursor("c").get().map(|cursor| cursor.log_offset));
         saved.len() > 3
     });
 }

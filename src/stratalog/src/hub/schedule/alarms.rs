@@ -11,7 +11,6 @@ use crate::hub::lock_order;
 use crate::ids::{SeqId, StreamId};
 use crate::log::deferred::wake;
 use crate::pool::{Pool, Task};
-use crate::storage::ProcessGuard;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::{Instant, OrderedMutex};
 
@@ -23,7 +22,6 @@ pub(crate) struct Alarms {
     /// Spares the consumers the lock while nobody waits.
     has_alarms: AtomicBool,
     timer: Task,
-    process: ProcessGuard,
 }
 
 #[derive(Default)]
@@ -45,12 +43,7 @@ struct Entry {
 impl Alarms {
     pub(crate) fn new() -> Arc<Alarms> {
         let state = OrderedMutex::new(lock_order::ALARMS, State::default());
-        Arc::new(Alarms {
-            state,
-            has_alarms: AtomicBool::new(false),
-            timer: Task::default(),
-            process: ProcessGuard::new(),
-        })
+        Arc::new(Alarms { state, has_alarms: AtomicBool::new(false), timer: Task::default() })
     }
 
     /// Returns an alarm for a consumer's position in a stream. Fails if no thread can keep the time.
@@ -91,6 +84,11 @@ impl Alarms {
         wakers.into_iter().for_each(wake);
     }
 
+    /// Lets the timer release its pool. No alarm may be left.
+    pub(crate) fn stop(&self) {
+        self.timer.stop();
+    }
+
     /// Rings the alarms whose time has come, and returns the time until the next one.
     fn ring_due(&self) -> Option<Duration> {
         let now = Instant::now();
@@ -105,15 +103,6 @@ impl Alarms {
         drop(state);
         wakers.into_iter().for_each(wake);
         next.map(|time| time.saturating_duration_since(Instant::now()))
-    }
-}
-
-impl Drop for Alarms {
-    fn drop(&mut self) {
-        // A forked child must not take a lock.
-        if self.process.is_same_process() {
-            self.timer.join();
-        }
     }
 }
 
