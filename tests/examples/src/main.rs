@@ -9,6 +9,7 @@ mod crashes;
 mod kv;
 #[cfg(feature = "raft")]
 mod raft;
+mod tenants;
 #[cfg(feature = "vectors")]
 mod vectors;
 
@@ -18,6 +19,7 @@ mod examples {
     pub mod kv_store;
     #[cfg(feature = "raft")]
     pub mod raft_log;
+    pub mod tenants;
     #[cfg(feature = "vectors")]
     pub mod vector_index;
 }
