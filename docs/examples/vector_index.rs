@@ -1,8 +1,8 @@
 //! A vector index that a feed keeps equal to the log, built on [USearch](https://docs.rs/usearch).
 //!
-//! Producers only append. The feed applies their records to an HNSW graph for each collection, which is saved to a file from
-//! time to time, together with its position. A crash takes a graph back to its last save. The feed repairs that like any restore
-//! of a store, provided that the log still has the records, so it must not purge them.
+//! Producers only append. The feed applies their records to an HNSW graph for each collection, which is flushed to a file from
+//! time to time, together with its position. A crash takes a graph back to its last flush, and the feed then delivers the
+//! later records again. A second cursor keeps those in the log. All others are purged, so the log stays small.
 //!
 //! The example indexes 1,000 Debian packages and searches for similar ones. Give it a directory, kill it at
 //! any time and run it again: it resumes, and prints the same answers. USearch needs a C++ compiler.
@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{
-    Changes, Embedding, Ingest, LogRecord, Metadata, Operation, Row, Store, StoreResult, StoredCollection,
-    parse_line,
+    Changes, Embedding, FeedOptions, Ingest, LogRecord, Metadata, Operation, Row, Store, StoreResult,
+    StoredCollection, parse_line,
 };
 use stratalog::storage::{Access, DiskStorage, Storage};
 use stratalog::{PermanentError, SeqId, StreamId};
@@ -31,6 +31,8 @@ use usearch::{IndexOptions, MetricKind, ScalarKind};
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/debian-packages-minilm-1000.jsonl.gz");
 /// HNSW is randomized, so a replay builds a different graph. A wide search hides the difference.
 const SEARCH_WIDTH: usize = 512;
+/// The cursor that marks how much of each collection is in its graph's file.
+pub const FLUSH_CURSOR: &str = "vector-index-flushed";
 
 fn main() -> StoreResult {
     // This prints the log's events, such as the failures of a consumer.
@@ -44,8 +46,8 @@ fn main() -> StoreResult {
     let directory = std::env::args_os().nth(1).map_or(temporary.path().into(), PathBuf::from);
     let ingest = Ingest::open(directory.join("log"))?;
     let files = Arc::new(DiskStorage::create(directory.join("index"))?);
-    let index = VectorIndex::open(files, 384, 300)?;
-    let feed = ingest.feed(Arc::clone(&index), "vector-index")?;
+    let index = VectorIndex::open(&ingest, files, 384, 300)?;
+    let feed = ingest.feed(Arc::clone(&index), FeedOptions::new("vector-index").purge(true))?;
 
     // The producer resumes too: the collection's end tells it how many records it has already appended.
     let packages = ingest.collection("packages");
@@ -60,31 +62,65 @@ fn main() -> StoreResult {
         let Some(Embedding::F32(query)) = &record.embedding else { continue };
         println!("{} is similar to {:?}", record.id, index.search("packages", query, 4)?);
     }
+
+    // The next start then has nothing to replay. The feed purges only when it receives records.
+    index.flush()?;
+    packages.purge_consumed()?;
     Ok(ingest.close()?)
 }
 
 /// A searchable copy of each collection.
 pub struct VectorIndex {
     graphs: Mutex<HashMap<StreamId, Graph>>,
+    ingest: Ingest,
     files: Arc<dyn Storage>,
     dimensions: usize,
-    save_every: usize,
+    flush_every: usize,
 }
 
 impl VectorIndex {
-    /// Loads the graphs that are in `files`, and saves each again after every `save_every` changes.
+    /// Loads the graphs that are in `files`, and flushes each again after every `flush_every` changes.
     pub fn open(
+        ingest: &Ingest,
         files: Arc<dyn Storage>,
         dimensions: usize,
-        save_every: usize,
+        flush_every: usize,
     ) -> StoreResult<Arc<VectorIndex>> {
+        // A process that was killed during a flush can leave a file that a power cut would still take back.
+        files.sync_directory()?;
         let mut graphs = HashMap::new();
         for entry in files.list()? {
             if let Ok(collection) = entry.name.parse() {
                 graphs.insert(collection, Graph::load(&*files, &entry.name, dimensions)?);
             }
         }
-        Ok(Arc::new(VectorIndex { graphs: Mutex::new(graphs), files, dimensions, save_every }))
+        let index = VectorIndex {
+            graphs: Mutex::new(graphs),
+            ingest: ingest.clone(),
+            files,
+            dimensions,
+            flush_every,
+        };
+        ingest.open_flush_cursor(FLUSH_CURSOR, &index.positions()?)?;
+        Ok(Arc::new(index))
+    }
+
+    /// Flushes every graph that has changed. A server would call this on a timer, so that quiet collections can be purged too.
+    pub fn flush(&self) -> StoreResult {
+        for (collection, graph) in self.graphs.lock().iter_mut() {
+            if graph.unflushed_changes > 0 {
+                self.flush_graph(*collection, graph)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn flush_graph(&self, collection: StreamId, graph: &mut Graph) -> StoreResult {
+        graph.save(&*self.files, &collection.to_string())?;
+        // Only now may the log purge the records that the graph reflects.
+        self.ingest.move_flush_cursor(FLUSH_CURSOR, collection, graph.position.as_deref())?;
+        graph.unflushed_changes = 0;
+        Ok(())
     }
 
     /// Returns the IDs of the `count` nearest vectors, nearest first. The search is approximate: it can miss
@@ -135,8 +171,8 @@ impl Store for VectorIndex {
             Entry::Vacant(entry) => entry.insert(Graph::new(self.dimensions)?),
         };
         work(graph)?;
-        if graph.unsaved_changes >= self.save_every {
-            graph.save(&*self.files, &collection.to_string())?;
+        if graph.unflushed_changes >= self.flush_every {
+            self.flush_graph(collection, graph)?;
         }
         Ok(())
     }
@@ -150,7 +186,7 @@ struct Graph {
     keys: HashMap<String, u64>,
     ids: HashMap<u64, String>,
     position: Option<String>,
-    unsaved_changes: usize,
+    unflushed_changes: usize,
 }
 
 impl StoredCollection for Graph {
@@ -163,8 +199,9 @@ impl StoredCollection for Graph {
     }
 
     fn write(&mut self, changes: Changes, position: &str) -> StoreResult {
-        self.unsaved_changes =
-            self.unsaved_changes.saturating_add(changes.deletes.len() + changes.upserts.len());
+        // Records that change no row still fill the log, so a new position counts as a change.
+        let count = (changes.deletes.len() + changes.upserts.len()).max(1);
+        self.unflushed_changes = self.unflushed_changes.saturating_add(count);
         changes.deletes.iter().try_for_each(|id| self.remove(id))?;
         changes.upserts.into_iter().try_for_each(|row| self.upsert(row))?;
         self.position = Some(position.to_owned());
@@ -172,8 +209,8 @@ impl StoredCollection for Graph {
     }
 
     fn erase(&mut self) -> StoreResult {
-        // The vectors of a deleted collection should not stay in its file.
-        *self = Graph { unsaved_changes: usize::MAX, ..Graph::new(self.vectors.dimensions())? };
+        // An erasure must be flushed at once.
+        *self = Graph { unflushed_changes: usize::MAX, ..Graph::new(self.vectors.dimensions())? };
         Ok(())
     }
 }
@@ -190,7 +227,7 @@ impl Graph {
             ..<_>::default()
         };
         let vectors = usearch::Index::new(&options)?;
-        Ok(Graph { vectors, keys: HashMap::new(), ids: HashMap::new(), position: None, unsaved_changes: 0 })
+        Ok(Graph { vectors, keys: HashMap::new(), ids: HashMap::new(), position: None, unflushed_changes: 0 })
     }
 
     /// Returns a row with the fields that this index keeps.
@@ -231,7 +268,7 @@ impl Graph {
     }
 
     /// Atomically replaces the graph's file, which holds the position and the IDs as JSON, followed by the vectors.
-    fn save(&mut self, files: &dyn Storage, name: &str) -> StoreResult {
+    fn save(&self, files: &dyn Storage, name: &str) -> StoreResult {
         let mut bytes = serde_json::to_vec(&(&self.position, &self.keys))?;
         let header = bytes.len();
         bytes.resize(header + self.vectors.serialized_length(), 0);
@@ -242,7 +279,6 @@ impl Graph {
         file.sync()?;
         files.rename("index.tmp", name)?;
         files.sync_directory()?;
-        self.unsaved_changes = 0;
         Ok(())
     }
 

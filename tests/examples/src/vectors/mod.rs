@@ -1,5 +1,7 @@
 //! The vector index must answer like an exhaustive search of the records that the log has committed.
 
+mod flushes;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -9,14 +11,16 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use stratalog::SeqId;
-use stratalog::ingest::{Collection, Feed, Ingest, IngestOptions, Operation, OperationRecord};
+use stratalog::ingest::{Collection, Feed, FeedOptions, Ingest, IngestOptions, Operation, OperationRecord};
 use stratalog::storage::MemoryStorage;
 use testkit::faults::FaultyStorage;
 
 use crate::crashes::{self, Result, Session};
-use crate::examples::vector_index::VectorIndex;
+use crate::examples::vector_index::{FLUSH_CURSOR, VectorIndex};
 
 const DIMENSIONS: usize = 16;
+const FLUSH_EVERY: usize = 6;
+const MAX_BATCH_RECORDS: usize = 4;
 
 #[test]
 fn survives_power_cuts() {
@@ -54,6 +58,8 @@ fn program_gives_the_same_answers_after_kills() {
             child.wait().unwrap();
         }
         assert_eq!(answers(directory.path()), expected);
+        let ingest = Ingest::open(directory.path().join("log")).unwrap();
+        assert!(ingest.collection("packages").log_offsets().unwrap().is_empty());
     }
 }
 
@@ -69,25 +75,33 @@ fn failed_save_is_retried_without_applying_records_twice() {
         OperationRecord::add("b").embedding([1.0, 1.0]),
     ];
     let last = collection.append(&records).unwrap().last_seq_id().unwrap();
-    // The first call lists the saved graphs.
-    files.hooks.fail_nth(2, false);
     let files = Arc::new(files);
-    let feed = ingest.feed(VectorIndex::open(files.clone(), 2, 1).unwrap(), "index").unwrap();
-    feed.wait_for("vectors", last, None).unwrap();
-    assert_eq!(ingest.status().unwrap().subscriptions.iter().map(|status| status.failures).sum::<u64>(), 1);
-    let saved = VectorIndex::open(files, 2, 1).unwrap();
+    // The store's label counts as one change, so the first flush is that of the records.
+    let index = VectorIndex::open(&ingest, files.clone(), 2, 2).unwrap();
+    files.hooks.fail("rename", std::io::ErrorKind::Other);
+    let feed = ingest.feed(index, "index").unwrap();
+    let has_failed = || feed.status().unwrap().iter().any(|entry| entry.last_error.is_some());
+    testkit::wait_until("the flush has failed", has_failed);
+    assert_eq!(collection.cursor(FLUSH_CURSOR).backlog().unwrap(), 3);
+    files.hooks.heal();
+    feed.wait_for("vectors", last, testkit::TIMEOUT).unwrap();
+    assert_eq!(collection.cursor(FLUSH_CURSOR).backlog().unwrap(), 0);
+    let saved = VectorIndex::open(&ingest, files, 2, 1).unwrap();
     assert_eq!(saved.search("vectors", &[1.0, 0.0], 3).unwrap(), ["a", "b"]);
 }
 
 #[test]
 fn deleted_collection_stays_empty_after_a_restart() {
     let (ingest, files) = (Ingest::ephemeral().unwrap(), Arc::new(MemoryStorage::new()));
-    let index = VectorIndex::open(files.clone(), 2, 1).unwrap();
+    let index = VectorIndex::open(&ingest, files.clone(), 2, 1).unwrap();
     let feed = ingest.feed(Arc::clone(&index), "index").unwrap();
     let seq_id =
         ingest.submit_embedding("vectors", &OperationRecord::add("a").embedding([1.0, 0.0])).unwrap();
     feed.wait_for("vectors", seq_id, None).unwrap();
-    let saved = || VectorIndex::open(files.clone(), 2, 1).unwrap().search("vectors", &[1.0, 0.0], 1).unwrap();
+    let saved = || {
+        let index = VectorIndex::open(&Ingest::ephemeral().unwrap(), files.clone(), 2, 1).unwrap();
+        index.search("vectors", &[1.0, 0.0], 1).unwrap()
+    };
     assert_eq!(saved(), ["a"]);
     ingest.delete_log("vectors").unwrap();
     testkit::wait_until("the deletion has been delivered", || feed.status().unwrap().is_empty());
@@ -97,8 +111,9 @@ fn deleted_collection_stays_empty_after_a_restart() {
 #[test]
 fn wrong_dimensions_stop_the_index() {
     let ingest = Ingest::ephemeral().unwrap();
-    let feed =
-        ingest.feed(VectorIndex::open(Arc::new(MemoryStorage::new()), 2, 1).unwrap(), "index").unwrap();
+    let feed = ingest
+        .feed(VectorIndex::open(&ingest, Arc::new(MemoryStorage::new()), 2, 1).unwrap(), "index")
+        .unwrap();
     let collection = ingest.collection("vectors");
     collection.append(&[OperationRecord::add("a").embedding([1.0])]).unwrap();
     assert!(catch_up(&feed, &collection).unwrap_err().to_string().contains("a: expected 2 floats"));
@@ -155,11 +170,26 @@ fn check(index: &VectorIndex, model: &BTreeMap<String, Vec<f32>>, query: &[f32])
     assert_eq!(found, model.keys().cloned().collect::<Vec<_>>());
 }
 
+/// Checks that the log has only the records since about the last flush, however many it has had.
+fn check_space(collection: &Collection) -> Result {
+    // A flush is due after this many writes at the latest, each of which has at most a batch of records.
+    let limit = (FLUSH_EVERY * MAX_BATCH_RECORDS) as u64;
+    let unflushed = collection.cursor(FLUSH_CURSOR).backlog()?;
+    assert!(unflushed < limit, "{unflushed} records are not flushed");
+    collection.purge_consumed()?;
+    let offsets = collection.log_offsets()?;
+    assert_eq!(offsets.end.0 - offsets.start.0, unflushed, "flushed records remain");
+    Ok(())
+}
+
 fn workload(session: &mut Session<'_>) -> Result {
     let ingest = IngestOptions::new().wrap(session.log.clone())?;
     let collection = ingest.collection("vectors");
-    let index = VectorIndex::open(Arc::clone(&session.files), DIMENSIONS, 6)?;
-    let feed = ingest.feed(Arc::clone(&index), "index")?;
+    let index = VectorIndex::open(&ingest, Arc::clone(&session.files), DIMENSIONS, FLUSH_EVERY)?;
+    let feed = ingest.feed(
+        Arc::clone(&index),
+        FeedOptions::new("index").purge(true).max_batch_records(MAX_BATCH_RECORDS),
+    )?;
     let recovered = collection.log_offsets()?.end.previous().0;
     assert!(recovered >= session.floor, "lost the records after {recovered}");
     let mut model = BTreeMap::new();
@@ -170,6 +200,7 @@ fn workload(session: &mut Session<'_>) -> Result {
         if step == recovered + 1 || rng.u8(..4) == 0 {
             catch_up(&feed, &collection)?;
             check(&index, &model, &vector(&mut rng));
+            check_space(&collection)?;
         }
         collection.append(&[advance(&mut model, session.rng(step))])?;
         session.acknowledged(step);
