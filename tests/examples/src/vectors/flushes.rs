@@ -5,9 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::ingest::{Feed, FeedOptions, Ingest, IngestOptions, OperationRecord};
-use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Error, LogOffset, SeqId, StreamId};
+use testkit::faults::device_error;
+use testkit::wrapped::{HookedStorage, no_hook};
 
+use super::wait_for_failure;
 use crate::crashes;
 use crate::examples::vector_index::{FLUSH_CURSOR, VectorIndex};
 
@@ -180,6 +183,29 @@ fn cursor_catches_up_after_a_crash_that_follows_a_flush() {
 }
 
 #[test]
+fn flush_that_a_kill_has_cut_short_is_completed_before_a_purge() {
+    let disk = SimulatedStorage::new(1);
+    let fail_after_rename = Arc::new(|operation: &str, _: &str| match operation {
+        "rename" => Err(device_error()),
+        _ => Ok(()),
+    });
+    let files = HookedStorage::around(Arc::new(disk.clone()), no_hook(), fail_after_rename);
+    let mut database = Database { files: Arc::new(files), ..Database::new() };
+    let running = database.start(2);
+    database.ingest.collection("acme").append([record("a"), record("b")]).unwrap();
+    wait_for_failure(&running.feed, "acme");
+    drop(running);
+
+    let disk = disk.after_kill();
+    database.files = Arc::new(disk.clone());
+    assert_eq!(database.start(NEVER).ids("acme"), ["a", "b"]);
+    assert_eq!(database.unpurged("acme"), 0);
+
+    database.files = Arc::new(disk.after_power_cut(Survives::Nothing, 1));
+    assert_eq!(database.start(NEVER).ids("acme"), ["a", "b"]);
+}
+
+#[test]
 fn diverged_collection_is_kept_until_it_is_rebuilt_and_flushed() {
     let other = Database::new();
     let running = other.start(NEVER);
@@ -275,7 +301,7 @@ fn random_histories_match_the_model() {
 /// What survives a restart of the index.
 struct Database {
     ingest: Ingest,
-    files: Arc<MemoryStorage>,
+    files: Arc<dyn Storage>,
 }
 
 /// An index and its feed. Dropping it loses what has not been flushed.

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use stratalog::SeqId;
 use stratalog::ingest::{Collection, Feed, FeedOptions, Ingest, IngestOptions, Operation, OperationRecord};
 use stratalog::storage::MemoryStorage;
+use stratalog::{SeqId, StreamId};
 use testkit::faults::FaultyStorage;
 
 use crate::crashes::{self, Result, Session};
@@ -76,12 +76,11 @@ fn failed_save_is_retried_without_applying_records_twice() {
     ];
     let last = collection.append(&records).unwrap().last_seq_id().unwrap();
     let files = Arc::new(files);
-    // The store's label counts as one change, so the first flush is that of the records.
+    // With a flush after every change, the feed could not even label the store.
     let index = VectorIndex::open(&ingest, files.clone(), 2, 2).unwrap();
     files.hooks.fail("rename", std::io::ErrorKind::Other);
     let feed = ingest.feed(index, "index").unwrap();
-    let has_failed = || feed.status().unwrap().iter().any(|entry| entry.last_error.is_some());
-    testkit::wait_until("the flush has failed", has_failed);
+    wait_for_failure(&feed, "vectors");
     assert_eq!(collection.cursor(FLUSH_CURSOR).backlog().unwrap(), 3);
     files.hooks.heal();
     feed.wait_for("vectors", last, testkit::TIMEOUT).unwrap();
@@ -117,6 +116,13 @@ fn wrong_dimensions_stop_the_index() {
     let collection = ingest.collection("vectors");
     collection.append(&[OperationRecord::add("a").embedding([1.0])]).unwrap();
     assert!(catch_up(&feed, &collection).unwrap_err().to_string().contains("a: expected 2 floats"));
+}
+
+fn wait_for_failure(feed: &Feed, collection: &str) {
+    let id = StreamId::named(collection);
+    testkit::wait_until("the collection's batch has failed", || {
+        feed.status().unwrap().iter().any(|entry| entry.collection.id() == id && entry.last_error.is_some())
+    });
 }
 
 fn vector(rng: &mut Rng) -> Vec<f32> {
