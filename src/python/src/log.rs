@@ -282,6 +282,26 @@ impl Log {
         self.run_slow(py, move |ingest| ingest.retire_cursor(&name))
     }
 
+    fn open_flush_cursor(
+        &self,
+        py: Python<'_>,
+        name: String,
+        positions: Vec<(Stream, String)>,
+    ) -> PyResult<()> {
+        let positions = positions.into_iter().map(|(stream, position)| (stream.0.id(), position)).collect();
+        self.run_slow(py, move |ingest| ingest.open_flush_cursor(&name, &positions))
+    }
+
+    fn move_flush_cursor(
+        &self,
+        py: Python<'_>,
+        name: String,
+        stream: Stream,
+        position: Option<String>,
+    ) -> PyResult<()> {
+        self.run_slow(py, move |ingest| ingest.move_flush_cursor(&name, stream.0.id(), position.as_deref()))
+    }
+
     /// Blocks until the stream's inline subscriptions have been called with every committed record.
     fn deliver(&self, py: Python<'_>, stream: Stream) -> PyResult<()> {
         self.handle()?

@@ -3,8 +3,8 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 
-use crate::ingest::feed::extent::Extent;
-use crate::ingest::feed::rule::Standing;
+use super::extent::Extent;
+use super::rule::Standing;
 use crate::ingest::handle::Ingest;
 use crate::log::metadata::claims::is_contention;
 use crate::{Error, LogOffset, Result, StreamId};
