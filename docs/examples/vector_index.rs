@@ -31,8 +31,8 @@ use usearch::{IndexOptions, MetricKind, ScalarKind};
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/debian-packages-minilm-1000.jsonl.gz");
 /// HNSW is randomized, so a replay builds a different graph. A wide search hides the difference.
 const SEARCH_WIDTH: usize = 512;
-/// The cursor that marks how much of each collection is in its graph's file.
-pub const FLUSH_CURSOR: &str = "vector-index-flushed";
+/// The name of the feed's cursor.
+pub const FEED: &str = "vector-index";
 
 fn main() -> StoreResult {
     // This prints the log's events, such as the failures of a consumer.
@@ -47,7 +47,7 @@ fn main() -> StoreResult {
     let ingest = Ingest::open(directory.join("log"))?;
     let files = Arc::new(DiskStorage::create(directory.join("index"))?);
     let index = VectorIndex::open(&ingest, files, 384, 300)?;
-    let feed = ingest.feed(Arc::clone(&index), FeedOptions::new("vector-index").purge(true))?;
+    let feed = ingest.feed(Arc::clone(&index), FeedOptions::new(FEED).purge(true))?;
 
     // The producer resumes too: the collection's end tells it how many records it has already appended.
     let packages = ingest.collection("packages");
@@ -63,7 +63,7 @@ fn main() -> StoreResult {
         println!("{} is similar to {:?}", record.id, index.search("packages", query, 4)?);
     }
 
-    // The next start then has nothing to replay. The feed purges only when it receives records.
+    // The next start then has nothing to replay.
     index.flush()?;
     packages.purge_consumed()?;
     Ok(ingest.close()?)
@@ -101,7 +101,7 @@ impl VectorIndex {
             dimensions,
             flush_every,
         };
-        ingest.open_flush_cursor(FLUSH_CURSOR, &index.positions()?)?;
+        ingest.open_flush_cursor(FEED, &index.positions()?)?;
         Ok(Arc::new(index))
     }
 
@@ -118,7 +118,7 @@ impl VectorIndex {
     fn flush_graph(&self, collection: StreamId, graph: &mut Graph) -> StoreResult {
         graph.save(&*self.files, &collection.to_string())?;
         // Only now may the log purge the records that the graph reflects.
-        self.ingest.move_flush_cursor(FLUSH_CURSOR, collection, graph.position.as_deref())?;
+        self.ingest.move_flush_cursor(FEED, collection, graph.position.as_deref())?;
         graph.unflushed_changes = 0;
         Ok(())
     }

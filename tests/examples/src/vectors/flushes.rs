@@ -10,9 +10,10 @@ use stratalog::{Error, LogOffset, SeqId, StreamId};
 use testkit::faults::device_error;
 use testkit::wrapped::{HookedStorage, no_hook};
 
+use super::FLUSH_CURSOR;
 use super::wait_for_failure;
 use crate::crashes;
-use crate::examples::vector_index::{FLUSH_CURSOR, VectorIndex};
+use crate::examples::vector_index::{FEED, VectorIndex};
 
 const NEVER: usize = usize::MAX;
 
@@ -175,7 +176,7 @@ fn cursor_catches_up_after_a_crash_that_follows_a_flush() {
     running.index.flush().unwrap();
     drop(running);
     // This leaves the files ahead of the cursor, as the crash would.
-    database.ingest.move_flush_cursor(FLUSH_CURSOR, StreamId::named("acme"), None).unwrap();
+    database.ingest.move_flush_cursor(FEED, StreamId::named("acme"), None).unwrap();
     assert_eq!(database.unpurged("acme"), 1);
 
     let _running = database.start(NEVER);

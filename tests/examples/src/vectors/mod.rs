@@ -16,8 +16,9 @@ use stratalog::{SeqId, StreamId};
 use testkit::faults::FaultyStorage;
 
 use crate::crashes::{self, Result, Session};
-use crate::examples::vector_index::{FLUSH_CURSOR, VectorIndex};
+use crate::examples::vector_index::VectorIndex;
 
+const FLUSH_CURSOR: &str = "vector-index:flushed";
 const DIMENSIONS: usize = 16;
 const FLUSH_EVERY: usize = 6;
 const MAX_BATCH_RECORDS: usize = 4;

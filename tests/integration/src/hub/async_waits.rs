@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use stratalog::ingest::{Ingest, OperationRecord};
+use stratalog::ingest::{Ingest, IngestOptions, OperationRecord};
+use stratalog::storage::MemoryStorage;
 use stratalog::{Error, PermanentError, SeqId, Start, SubscribeOptions};
 use testkit::store::{BAD_DOCUMENT, MemoryStore};
 use testkit::wrapped::Gate;
@@ -125,6 +126,7 @@ async fn wait_that_cannot_succeed_fails_without_a_timeout() {
         assert!(matches!(stopped.wait_for_async(seq_id, None).await, Err(Error::Invalid(_))));
     }
 
+    let all = ingest.subscribe_all(Start::cursor("all"), |_, _| Ok(())).unwrap();
     let cursor = acme.cursor("absent");
     let (result, closed) = tokio::join!(cursor.wait_for_async(bad, None), async {
         tokio::time::sleep(SHORT).await;
@@ -132,6 +134,17 @@ async fn wait_that_cannot_succeed_fails_without_a_timeout() {
     });
     closed.unwrap();
     assert!(matches!(result, Err(Error::Closed)), "{result:?}");
+    assert!(matches!(all.wait_for_async("acme", bad, None).await, Err(Error::Closed)));
+}
+
+#[test]
+fn cancelled_wait_does_not_keep_the_log_open() {
+    let storage = MemoryStorage::new();
+    for _ in 0..100 {
+        let ingest = IngestOptions::new().open_storage(Arc::new(storage.clone())).unwrap();
+        let cursor = ingest.collection("acme").cursor("absent");
+        assert!(cursor.wait_for_async(append(&ingest, "acme"), None).now_or_never().is_none());
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 
 use super::extent::Extent;
-use super::rule::Standing;
+use super::rule::{Obstacle, Standing};
 use crate::ingest::handle::Ingest;
 use crate::log::metadata::claims::is_contention;
 use crate::{Error, LogOffset, Result, StreamId};
@@ -13,7 +13,7 @@ impl Ingest {
     /// Creates or resumes the cursor of a [store that flushes later](super::Store#stores-that-flush-later). Call this before
     /// you start the store's feed, with the [positions](super::Store::positions) that the store has loaded, which must be durable.
     ///
-    /// `name` must differ from the name of the feed's cursor. The cursor is log-wide, so it also keeps the records of a new collection
+    /// `feed` is the name of the feed's cursor, and this one is named `{feed}:flushed`. It is log-wide, so it also keeps the records of a new collection
     /// or fork, until it is [retired](Self::retire_cursor). In each collection, it is [moved](Self::move_flush_cursor) to the
     /// store's position, because the store may have been restored, or have crashed right after a flush.
     ///
@@ -21,10 +21,11 @@ impl Ingest {
     /// yourself when you have reviewed them.
     ///
     /// # Errors
-    /// Fails if the name is invalid, and with the errors that are [common to all methods](Ingest#errors).
-    pub fn open_flush_cursor(&self, name: &str, positions: &HashMap<StreamId, String>) -> Result<()> {
+    /// Fails if the name or a position is invalid, and with the errors that are [common to all methods](Ingest#errors).
+    pub fn open_flush_cursor(&self, feed: &str, positions: &HashMap<StreamId, String>) -> Result<()> {
+        let name = &cursor_name(feed);
         self.collection(StreamId::ALL).cursor(name).open()?;
-        let cursors = self.backend()?.status()?.cursors.into_iter().filter(|cursor| cursor.name == name);
+        let cursors = self.backend()?.status()?.cursors.into_iter().filter(|cursor| cursor.name == *name);
         let collections: BTreeSet<_> =
             cursors.map(|cursor| cursor.stream).chain(positions.keys().copied()).collect();
         collections
@@ -39,9 +40,10 @@ impl Ingest {
     /// collection's calls in the order of its flushes. It keeps all records of a collection that has diverged. This purges nothing itself.
     ///
     /// # Errors
-    /// Returns [`Error::Invalid`] if the cursor has not been [opened](Self::open_flush_cursor) or has been retired, and the errors that
-    /// are [common to all methods](Ingest#errors).
-    pub fn move_flush_cursor(&self, name: &str, collection: StreamId, position: Option<&str>) -> Result<()> {
+    /// Returns [`Error::Invalid`] if the cursor has not been [opened](Self::open_flush_cursor) or has been retired, or if no feed has
+    /// written such a position. Also returns the errors that are [common to all methods](Ingest#errors).
+    pub fn move_flush_cursor(&self, feed: &str, collection: StreamId, position: Option<&str>) -> Result<()> {
+        let name = &cursor_name(feed);
         if self.collection(StreamId::ALL).cursor(name).get()?.is_none() {
             return Err(Error::Invalid(format!(
                 "cannot move cursor {name:?}: it does not exist, so unflushed records may be purged; call open_flush_cursor before \
@@ -61,6 +63,9 @@ impl Ingest {
             return self.leave_deleted(name, &extent);
         }
         let standing = Standing::of_all(self, &[(&extent, position)])?.remove(0);
+        if let Standing::Invalid(text) = standing {
+            return Err(Error::Invalid(Obstacle::InvalidPosition(text).explain(&extent)));
+        }
         let flushed = extent.needed_after(standing.position()).max(extent.purged.offset);
         // A log-wide cursor counts as one at the purge point in a collection that lacks it.
         if extent.cursor.unwrap_or(extent.purged).offset == flushed {
@@ -96,4 +101,9 @@ impl Ingest {
             result => result.map(drop),
         }
     }
+}
+
+/// With the feed's own name, the feed would move the cursor past what has not been flushed.
+fn cursor_name(feed: &str) -> String {
+    format!("{feed}:flushed")
 }

@@ -16,7 +16,7 @@ impl Supervisor {
         timeout: Option<Duration>,
     ) -> Result<()> {
         let Supervisor { ingest, roster, cursor, .. } = self;
-        ingest.any_log().check_process()?;
+        ingest.0.hub.check_open()?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let cursor = ingest.collection(&collection).cursor(cursor);
         let mut obsolete = None;
