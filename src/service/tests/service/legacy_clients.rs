@@ -1,4 +1,4 @@
-//! Chroma clients from before 2026, which send no database name and accept short reads.
+//! The Python `LogService` of Chroma 1.5.9, which sends no database name and accepts short reads.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,6 +1,7 @@
 //! Cancellation of calls whose caller no longer waits for the result.
 
 use std::cell::RefCell;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,18 +40,6 @@ pub struct Cancellation {
     epoch: Option<Epoch>,
 }
 
-/// Cancels a token when the future that holds it is dropped.
-#[cfg(feature = "async")]
-#[derive(Default)]
-pub(crate) struct CancelOnDrop(pub(crate) Cancellation);
-
-#[cfg(feature = "async")]
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
-}
-
 impl Cancellation {
     /// Returns the token of the innermost [`scope`](Self::scope) on this thread, or a new token outside any
     /// scope.
@@ -67,13 +56,8 @@ impl Cancellation {
     /// Runs `call` with this token as the [`current`](Self::current) one. Batches that it submits keep the
     /// token until they complete.
     pub fn scope<T>(&self, call: impl FnOnce() -> T) -> T {
-        struct Restore(Option<Cancellation>);
-        impl Drop for Restore {
-            fn drop(&mut self) {
-                CURRENT.with(|current| current.replace(self.0.take()));
-            }
-        }
-        let _restore = Restore(CURRENT.with(|current| current.replace(Some(self.clone()))));
+        let outer = CURRENT.with(|current| current.replace(Some(self.clone())));
+        let _restore = DropGuard::new(outer, |outer| _ = CURRENT.with(|current| current.replace(outer)));
         call()
     }
 

@@ -129,12 +129,7 @@ impl IngestAdmin<'_> {
         self.0.backend()?.list_collections(after, limit)
     }
 
-    /// Returns a collection with its stored name, unless it has never held a record or is deleted.
-    pub fn find_collection(&self, id: StreamId) -> Result<Option<StreamName>> {
-        Ok(self.find_collections([id].into())?.pop())
-    }
-
-    /// Like [`find_collection`](Self::find_collection) for many collections.
+    /// Returns these collections with their stored names, except those that have never held a record or are deleted.
     pub fn find_collections(&self, ids: BTreeSet<StreamId>) -> Result<Vec<StreamName>> {
         Ok(self.describe(ids)?.iter().filter_map(CollectionInfo::existing_name).collect())
     }

@@ -135,7 +135,7 @@ impl<'a> Span<'a> {
 
     /// Returns the byte offset of this span within the line.
     fn start(self) -> usize {
-        (self.text.as_ptr() as usize).saturating_sub(self.line.as_ptr() as usize)
+        self.line.substr_range(self.text).map_or(0, |range| range.start)
     }
 }
 
