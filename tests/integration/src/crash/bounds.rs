@@ -89,3 +89,22 @@ fn zeros_from_is_past_all_written_data() {
         assert!(file.zeros_from().is_none_or(|zeros| zeros > position), "synced byte at {position}");
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn unused_files_of_a_crashed_session_are_released_while_the_log_stays_open() {
+    let [running, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let log = Options::new().maintenance(Maintenance::Caller).open(running.path()).unwrap();
+    log.stream(stream(0)).append(batch(0, 1, 100)).unwrap();
+    for (name, bytes) in testkit::files(running.path()) {
+        std::fs::write(crashed.path().join(name), bytes).unwrap();
+    }
+    let recycled = crashed.path().join("00000000000000000001.free");
+    std::fs::write(&recycled, [1; 4096]).unwrap();
+
+    let recovered = Options::new().open(crashed.path()).unwrap();
+    assert!(!recycled.exists());
+    let is_released = || !testkit::open_files(crashed.path()).iter().any(|file| file.contains(".free"));
+    wait_until("the removed file is closed", is_released);
+    assert_eq!(testkit::read_all(&recovered).len(), 1);
+}
