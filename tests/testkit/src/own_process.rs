@@ -10,7 +10,8 @@ pub fn in_own_process(test: impl FnOnce()) {
 
 /// Like [`in_own_process`], but starts this program through `command`.
 pub fn rerun_with(mut command: Command, test: impl FnOnce()) {
-    const IS_CHILD: &str = "STRATALOG_TEST_CHILD";
+    // The service would take a variable that starts with `STRATALOG_` for a setting.
+    const IS_CHILD: &str = "TEST_IS_CHILD";
     if std::env::var_os(IS_CHILD).is_some() {
         return test();
     }
