@@ -1,13 +1,16 @@
 //! The requests that serve many collections at once, and the consumers that rely on them.
 
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::internal::Incident;
-use stratalog::{ErrorKind, Start, StreamId, SubscribeOptions};
+use stratalog::{Error, ErrorKind, Start, StreamId, SubscribeOptions};
 use stratalog_service::v1::{self, saved::Outcome};
+use testkit::store::MemoryStore;
 use testkit::wrapped::Gate;
 use testkit::{TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
@@ -187,4 +190,39 @@ async fn page_without_a_limit_on_bytes_gets_the_default() {
     let response = service.ingest_client().await.read_many(request).await.unwrap();
     assert_eq!(response.into_inner().records.len(), 4);
     service.shutdown().await;
+}
+
+#[test]
+fn waits_for_one_tenant_share_their_requests() {
+    const WAITS: usize = 1_000;
+    let runtime = Runtime::new().unwrap();
+    let service = runtime.block_on(TestServer::with_config(enable_status));
+    let ingest = connect(service.address);
+    let (gate, store) = (Gate::default(), MemoryStore::new(true));
+    let feed = ingest.feed(Arc::clone(&store), "c").unwrap();
+    let append = |id| ingest.submit_embedding("acme", &OperationRecord::upsert(id)).unwrap();
+    feed.wait_for("acme", append("a"), TIMEOUT).unwrap();
+    let stuck = gate.clone();
+    gate.close();
+    store.set_hook(move |_, _, _| {
+        stuck.pass();
+        Ok(())
+    });
+
+    let seq_id = append("b");
+    let mut waits =
+        Vec::from_iter((0..WAITS).map(|_| Box::pin(feed.wait_for_async("acme", seq_id, TIMEOUT))));
+    let are_pending = waits.iter_mut().all(|wait| wait.now_or_never().is_none());
+    // This makes a request that has begun after all of those.
+    let early = feed.wait_for("acme", seq_id, Duration::ZERO);
+    let before = requests(&service);
+    gate.open();
+    assert!(are_pending && matches!(early, Err(Error::TimedOut { .. })), "{early:?}");
+    runtime.block_on(try_join_all(waits)).unwrap();
+    let requests = requests(&service) - before;
+    assert!(requests < WAITS / 2, "{requests} requests");
+
+    // A later wait must not rely on those.
+    service.ingest.delete_log("acme").unwrap();
+    assert!(runtime.block_on(feed.wait_for_async("acme", seq_id, TIMEOUT)).is_err());
 }

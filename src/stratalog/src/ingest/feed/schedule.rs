@@ -74,6 +74,11 @@ impl Schedule {
         self.failures = result.err().map(|error| (earlier.saturating_add(1), error));
     }
 
+    /// Returns when the last comparison ended.
+    pub(super) fn last_end(&self) -> Option<Instant> {
+        self.last.map(|(ended_at, _)| ended_at)
+    }
+
     pub(super) fn has_compared(&self, period: Period) -> bool {
         self.compared == Some(period)
     }

@@ -10,11 +10,12 @@ use crate::{Error, Result, SeqId, StreamName};
 const MAX_AWAITED_FAILURES: u32 = 4;
 
 impl Monitor {
-    /// See [`Feed::wait_for`](super::Feed::wait_for).
+    /// See [`Feed::wait_for`](super::Feed::wait_for). The user's wait began at `since`, and may make several calls.
     pub(super) fn wait_for(
         &self,
         collection: StreamName,
         seq_id: SeqId,
+        since: Instant,
         deadline: Option<Instant>,
     ) -> Result<()> {
         collection.check()?;
@@ -27,7 +28,7 @@ impl Monitor {
         };
         loop {
             let was_standby = self.subscriptions.is_standby();
-            self.wait_for_delivery(&collection, seq_id, deadline)?;
+            self.wait_for_delivery(&collection, seq_id, since, deadline)?;
             match (was_standby, self.subscriptions.is_standby()) {
                 (false, false) => return Ok(()),
                 // This process has taken over, and has yet to wait for its first comparison.
@@ -51,13 +52,17 @@ impl Monitor {
         &self,
         collection: &StreamName,
         seq_id: SeqId,
+        since: Instant,
         deadline: Option<Instant>,
     ) -> Result<()> {
         if !self.wait_for_comparison(collection, deadline)? {
             return Err(Error::TimedOut { stream: collection.clone(), seq_id });
         }
+        // A check from before the comparison may have missed its rollback of the cursor.
+        let compared_at = self.wait(None, |state| Some(state.schedule.last_end()))?.flatten();
+        let since = compared_at.map_or(since, |compared_at| since.max(compared_at));
         let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let result = self.subscriptions.wait_for(collection, seq_id, remaining);
+        let result = self.subscriptions.continue_wait(collection.clone(), seq_id, since, remaining);
         match (result.map_err(|error| self.explain(error)), self.writer.doubts.get(collection.id())) {
             (Ok(()) | Err(Error::Invalid(_)), Some(Doubt::Confirmed(Finding { message, .. })))
                 if !self.subscriptions.is_standby() =>

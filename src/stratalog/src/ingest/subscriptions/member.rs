@@ -2,8 +2,8 @@
 
 use crate::hub::{AnyLog, Health, Incarnation};
 use crate::ingest::backend::CursorState;
-use crate::sync::Instant;
 use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{Instant, Mutex};
 use crate::{Error, StreamName, Subscription, SubscriptionState};
 
 /// The subscription to a collection, or the failure to start one.
@@ -13,6 +13,8 @@ pub(super) struct Member {
     pub(super) started_at: Instant,
     /// Whether the supervisor has decided to replace the member.
     is_dismissed: AtomicBool,
+    /// When the newest request began with which a wait has checked the collection and its cursor.
+    pub(super) checked_at: Mutex<Option<Instant>>,
     pub(super) subscription: Result<Subscription, Failure>,
 }
 
@@ -31,8 +33,8 @@ impl Member {
         incarnation: Incarnation,
         subscription: Result<Subscription, Failure>,
     ) -> Self {
-        let is_dismissed = AtomicBool::new(false);
-        Member { collection, incarnation, started_at: Instant::now(), is_dismissed, subscription }
+        let (is_dismissed, checked_at) = (AtomicBool::new(false), Mutex::new(None));
+        Member { collection, incarnation, started_at: Instant::now(), is_dismissed, checked_at, subscription }
     }
 
     /// Makes the member obsolete.
