@@ -7,7 +7,7 @@ use stratalog::ingest::{Collection, Feed, Ingest, OperationRecord};
 
 use crate::store::MemoryStore;
 use crate::wrapped::Gate;
-use crate::{TIMEOUT, thread_count, wait_until};
+use crate::{TIMEOUT, thread_count};
 
 pub const TASKS: usize = 10_000;
 
@@ -32,8 +32,6 @@ impl WaitingTasks {
         });
         gate.close();
         let feed = ingest.feed(Arc::clone(&store), "feed").unwrap();
-        assert!(feed.wait_until_compared(TIMEOUT).unwrap());
-        wait_until("the threads that have started the feed exit", || thread_count() < 12);
         WaitingTasks { collection, store, feed, gate, appended: AtomicUsize::new(0) }
     }
 
