@@ -202,9 +202,9 @@ impl StreamTracker {
         let same = (stored.next_log_offset, stored.last_seq) == (state.next_log_offset, state.last_seq);
         let is_later = stored.next_log_offset >= state.next_log_offset && stored.last_seq > state.last_seq;
         // A deletion skips no log offsets, so the records without a frame must have been freed.
-        let has_records =
+        let is_gap_explained =
             stored.next_log_offset == state.next_log_offset || self.any_freed_after(state.last_seq);
-        same || is_later && has_records && self.may_end_at(stored.last_seq)
+        same || is_later && is_gap_explained && self.may_end_at(stored.last_seq)
     }
 
     /// Adds the streams and the lost ends that only a checkpoint's `table` shows.

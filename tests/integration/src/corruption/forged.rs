@@ -348,3 +348,31 @@ fn clean_checkpoint_before_durable_frames_is_rejected() {
     _ = repair(&storage).unwrap();
     assert_repaired(&storage, &read_all(&log), &(0..0), "clean flag");
 }
+
+/// The forged frame takes the SeqIds of a later one, so a repair drops the frames between the two.
+#[test]
+fn deletion_does_not_excuse_records_that_are_missing_before_it() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    let batches = [(1, 2), (1, 1), (2, 4), (2, 1)];
+    let appended = batches.map(|(id, count)| log.stream(stream(id)).append(vec!["record"; count]).unwrap());
+    log.stream(stream(1)).delete().unwrap();
+    log.close().unwrap();
+
+    let first = appended[0].first_seq_id.0;
+    let name = &segments(&storage)[0];
+    let mut bytes = read_file(&storage, name);
+    let frame =
+        forge::frames(&bytes).into_iter().find(|frame| forge::u64_at(&bytes, frame + 16) == first).unwrap();
+    forge::put(&mut bytes, frame + 16, appended[3].first_seq_id.0 - 2);
+    forge::update_frame_checksums(&mut bytes, frame);
+    write(&storage, name, &bytes);
+
+    assert!(!verify(&storage).is_clean());
+    if try_repair(&storage, "repaired") {
+        let log = open(&storage).unwrap();
+        log.stream(stream(1)).append(["one more"]).unwrap();
+        log.close().unwrap();
+        assert_clean(&storage, "after an append");
+    }
+}
