@@ -224,5 +224,6 @@ fn waits_for_one_tenant_share_their_requests() {
 
     // A later wait must not rely on those.
     service.ingest.delete_log("acme").unwrap();
-    assert!(runtime.block_on(feed.wait_for_async("acme", seq_id, TIMEOUT)).is_err());
+    let result = runtime.block_on(feed.wait_for_async("acme", seq_id, TIMEOUT));
+    assert!(matches!(&result, Err(Error::Invalid(message)) if message.contains("was deleted")), "{result:?}");
 }
