@@ -74,6 +74,11 @@ impl Monitor {
         self.subscriptions.tenure().map(|tenure| Period { tenure, invalidations })
     }
 
+    /// Returns when the last comparison ended.
+    pub(super) fn compared_at(&self) -> Option<Instant> {
+        self.state.lock().schedule.last_end()
+    }
+
     /// Returns the error of the last comparison, if that has failed.
     pub(super) fn comparison_error(&self) -> Option<String> {
         self.state.lock().schedule.failures().map(|(_, error)| error.to_owned())

@@ -59,8 +59,7 @@ impl Monitor {
             return Err(Error::TimedOut { stream: collection.clone(), seq_id });
         }
         // A check from before the comparison may have missed its rollback of the cursor.
-        let compared_at = self.wait(None, |state| Some(state.schedule.last_end()))?.flatten();
-        let since = compared_at.map_or(since, |compared_at| since.max(compared_at));
+        let since = self.compared_at().map_or(since, |compared_at| since.max(compared_at));
         let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let result = self.subscriptions.continue_wait(collection.clone(), seq_id, since, remaining);
         match (result.map_err(|error| self.explain(error)), self.writer.doubts.get(collection.id())) {

@@ -13,7 +13,7 @@ pub(super) struct Member {
     pub(super) started_at: Instant,
     /// Whether the supervisor has decided to replace the member.
     is_dismissed: AtomicBool,
-    /// When the newest request began with which a wait has checked the collection and its cursor.
+    /// The start of the newest check that the collection still exists, and that nobody else has moved its cursor.
     pub(super) checked_at: Mutex<Option<Instant>>,
     pub(super) subscription: Result<Subscription, Failure>,
 }
