@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Collection, Feed, Ingest, IngestOptions, OperationRecord};
+use stratalog::ingest::{Collection, Feed, FeedOptions, Ingest, IngestOptions, OperationRecord};
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
 use stratalog::{CompactOptions, Error, Options, Retention, SubscriptionState, check};
 use testkit::store::{MemoryStore, Point};
@@ -121,7 +121,7 @@ fn new_store_never_sees_the_records_before_the_base() {
             assert!(point != Point::Closed || !store.ids(id).contains('s'));
             Ok(())
         });
-        let options = stratalog::ingest::FeedOptions::new(cursor).max_batch_records(1);
+        let options = FeedOptions::new(cursor).max_batch_records(1);
         let feed = ingest.feed(Arc::clone(&store), options).unwrap();
         feed.wait_for("notes", notes.stats().unwrap().last_seq_id, TIMEOUT).unwrap();
         assert_eq!(store.ids("notes"), "ab");
@@ -253,4 +253,34 @@ fn nightly_squashes_bound_the_log() {
         assert!(ingest.collection_sizes().unwrap()[&notes.id()] as usize <= row_bytes * 6 / 5);
     }
     assert_eq!((notes.read(..).unwrap().count(), notes.attributes().unwrap().len()), (ROWS, 1));
+}
+
+/// The store would continue after the base, and never get the rows whose copies the log has lost.
+#[test]
+fn store_that_is_partly_filled_from_a_lost_base_is_not_kept() {
+    let open =
+        |storage: &MemoryStorage| IngestOptions::new().open_storage(Arc::new(storage.clone())).unwrap();
+    let options = || FeedOptions::new("c").max_batch_records(1).keep_lost_records(true);
+    let (ingest, backup) = (open(&MemoryStorage::with_system_clock()), MemoryStorage::with_system_clock());
+    let (notes, store) = (ingest.collection("notes"), MemoryStore::new(true));
+    fill(&notes);
+    let feed = caught_up(&ingest, &store, "c");
+    ingest.log().unwrap().snapshot_to(&backup).unwrap();
+    notes.squash(TIMEOUT).unwrap();
+    drop(feed);
+
+    store.restore(&Default::default());
+    store.set_hook(|store, point, id| match point {
+        Point::Open if store.ids(id).len() == 1 => Err("the store is down".into()),
+        _ => Ok(()),
+    });
+    let feed = ingest.feed(Arc::clone(&store), options()).unwrap();
+    wait_until("the store has one row", || store.ids("notes").len() == 1);
+    drop(feed);
+
+    store.set_hook(|_, _, _| Ok(()));
+    let feed = open(&backup).feed(Arc::clone(&store), options()).unwrap();
+    assert!(feed.wait_until_compared(TIMEOUT).unwrap());
+    assert_eq!(feed.rebuild(feed.diverged().unwrap()).unwrap(), 1);
+    wait_until("the store has both rows", || store.ids("notes") == "ab");
 }

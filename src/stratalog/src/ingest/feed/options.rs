@@ -51,7 +51,7 @@ impl FeedOptions {
     /// failover to an asynchronous standby. Defaults to `false`.
     ///
     /// The log must show that this feed had consumed earlier records of the collection. One that the log lacks entirely, or has
-    /// deleted since, still diverges.
+    /// deleted since, still diverges, and so does one whose store was still being filled or repaired.
     pub fn keep_lost_records(mut self, keep: bool) -> Self {
         self.rule.keeps_lost_records = keep;
         self
