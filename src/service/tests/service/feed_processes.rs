@@ -174,6 +174,39 @@ fn late_write_whose_records_are_purged_stops_its_collection_and_erases_nothing()
     assert_eq!(overtake(false, Point::Write, true, delete_collection), ("xyz".to_owned(), stopped));
 }
 
+/// Pauses a process just before it erases a deleted collection, and lets a successor write "y" to the next one with that name.
+/// Returns the IDs that remain after the late erasure, and the state of the collection.
+fn overtake_erasure(purges: bool) -> (String, Option<SubscriptionState>) {
+    let deployment = Deployment::new(&TestLog::new());
+    let (ingest, store) = (deployment.connect(), MemoryStore::new(false));
+    let options = FeedOptions::new("c").purge(purges);
+    let paused =
+        Process::start(deployment.connect(), &store, options.clone(), |_, point, _| point == Point::Erase);
+    paused.feed.wait_for("a", append(&ingest, OperationRecord::upsert("x")), TIMEOUT).unwrap();
+    delete_collection(&ingest);
+    wait_until("the process is paused", || paused.is_paused());
+    paused.lose_lease("c");
+
+    let successor = take_over(&deployment, Arc::clone(&store), options);
+    successor.wait_for("a", append(&ingest, OperationRecord::upsert("y")), TIMEOUT).unwrap();
+    wait_until("the records are purged", || {
+        !purges || ingest.collection("a").stats().unwrap().log_offsets.is_empty()
+    });
+    drop(paused);
+    let state = || successor.status().unwrap().first().map(|entry| entry.state);
+    wait_until("the feed repairs or reports the erasure", || {
+        successor.compare_now().unwrap();
+        store.ids("a") == "y" && state().is_none() || state() == Some(SubscriptionState::Stopped)
+    });
+    (store.ids("a"), state())
+}
+
+#[test]
+fn late_erasure_is_repaired_or_stops_its_collection() {
+    assert_eq!(overtake_erasure(false), ("y".to_owned(), None));
+    assert_eq!(overtake_erasure(true), (String::new(), Some(SubscriptionState::Stopped)));
+}
+
 #[test]
 fn false_alarm_does_not_stop_a_store_with_transactions() {
     for point in [Point::Write, Point::Closed] {

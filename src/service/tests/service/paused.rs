@@ -1,5 +1,6 @@
 //! A feed whose process is paused in a call to its store, and loses the lease meanwhile.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ pub(crate) struct Process {
     pub(crate) feed: Feed,
     ingest: Ingest,
     phase: Arc<(Mutex<Phase>, Condvar)>,
+    writes: Arc<Mutex<BTreeSet<StreamId>>>,
 }
 
 impl Process {
@@ -33,7 +35,8 @@ impl Process {
         is_due: impl Fn(&MemoryStore, Point, StreamId) -> bool + Send + Sync + 'static,
     ) -> Process {
         let phase = Arc::new((Mutex::new(Phase::Running), Condvar::new()));
-        let shared = Arc::clone(&phase);
+        let writes = Arc::new(Mutex::new(BTreeSet::new()));
+        let (shared, shared_writes) = (Arc::clone(&phase), Arc::clone(&writes));
         let connection = store.connect();
         connection.set_hook(move |store, point, id| {
             let is_due = is_due(store, point, id);
@@ -41,15 +44,23 @@ impl Process {
             if is_due && *phase == Phase::Running {
                 *phase = Phase::Paused;
             }
+            if *phase == Phase::Paused && matches!(point, Point::Write | Point::Midway | Point::Erase) {
+                shared_writes.lock().insert(id);
+            }
             shared.1.wait_while_for(&mut phase, |phase| *phase == Phase::Paused, TIMEOUT);
             Ok(())
         });
         let feed = ingest.feed(connection, options.lease_timeout(Duration::from_secs(1))).unwrap();
-        Process { feed, ingest, phase }
+        Process { feed, ingest, phase, writes }
     }
 
     pub(crate) fn is_paused(&self) -> bool {
         *self.phase.0.lock() == Phase::Paused
+    }
+
+    /// Returns the collections that the process was changing when it was paused. Each of its threads can have one.
+    pub(crate) fn unfinished_writes(&self) -> BTreeSet<StreamId> {
+        self.writes.lock().clone()
     }
 
     /// Takes the lease away, as a successor does once it has timed out. The process then starts no other call.

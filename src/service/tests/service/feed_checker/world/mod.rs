@@ -78,7 +78,9 @@ struct Watch {
     has_erased_lost_fork: bool,
     has_log_fault: bool,
     /// The collection in which a process has been paused, if the store has no transactions.
-    overtaken: Option<StreamId>,
+    paused_in: Option<StreamId>,
+    /// That collection, and those that the process's other threads were changing.
+    overtaken: BTreeSet<StreamId>,
     /// The documents of each collection whose deletion the store has followed, in any history.
     erased: BTreeMap<StreamId, BTreeSet<String>>,
     violation: Option<String>,
@@ -131,7 +133,7 @@ impl Watch {
         let (name, model) = (COLLECTIONS[index], &self.models[index]);
         let may_be_refilled = (model.base.is_some() || self.squashing == Some(id)) && !model.is_kept;
         // A position that was rewound beside another log can name a late write from before this log's deletion.
-        let had_late_write = self.overtaken == Some(id) || self.was_rewound && self.has_log_fault;
+        let had_late_write = self.overtaken.contains(&id) || self.was_rewound && self.has_log_fault;
         for document in documents(table).values().filter(|document| !model.deleted.contains(*document)) {
             // A late write can mix deleted rows with those of their successor, which are then erased too, and delivered again.
             let is_delivered_again = model.documents.contains(document) && !model.is_kept;
@@ -330,7 +332,8 @@ impl<'a> World<'a> {
             process.lose_lease("feed");
             let watch = &mut *self.watch.lock();
             watch.is_paused = true;
-            watch.overtaken = (!self.history.has_transactions).then_some(target);
+            watch.paused_in = (!self.history.has_transactions).then_some(target);
+            watch.overtaken.extend(watch.paused_in);
             self.paused = Some(process);
         }
         self.start_feed();
@@ -340,9 +343,12 @@ impl<'a> World<'a> {
         let Some(process) = self.paused.take() else { return };
         self.feed = None;
         let before = self.store.back_up();
+        let paused_in = self.watch.lock().paused_in;
+        if paused_in.is_some() {
+            self.watch.lock().overtaken.extend(process.unfinished_writes());
+        }
         drop(process);
-        let overtaken = self.watch.lock().overtaken;
-        if let Some(target) = overtaken.filter(|_| is_hidden)
+        if let Some(target) = paused_in.filter(|_| is_hidden)
             && let Some(position) = before.get(&target).and_then(|table| table.position.clone())
         {
             let mut tables = self.store.back_up();
@@ -559,7 +565,7 @@ impl<'a> World<'a> {
             let id = StreamId::named(name);
             self.check_rows(index, model)?;
             let is_purged = self.purged(index) > model.last_deleted && !model.is_whole(self.purged(index));
-            let was_overtaken = watch.overtaken == Some(id);
+            let was_overtaken = watch.overtaken.contains(&id);
             let may_lack_purged = is_purged
                 && (model.was_born_purged
                     || watch.was_restored
