@@ -2,6 +2,8 @@
 #![cfg(feature = "enabled")]
 #![allow(missing_docs, clippy::unwrap_used)]
 
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
 use stratalog::ingest::Ingest;
@@ -12,6 +14,7 @@ use tokio::runtime::Runtime;
 /// A service that runs until it is dropped.
 pub struct Service {
     pub url: String,
+    status: Option<SocketAddr>,
     _runtime: Runtime,
 }
 
@@ -32,11 +35,22 @@ impl Service {
         let runtime = Runtime::new().unwrap();
         let server = runtime.block_on(Server::bind(log, config)).unwrap();
         let url = format!("{scheme}://{}", server.address());
+        let status = server.status_address();
         runtime.spawn(async { server.run(std::future::pending()).await.unwrap() });
-        Service { url, _runtime: runtime }
+        Service { url, status, _runtime: runtime }
     }
 
     pub fn in_memory() -> Service {
         Service::with(Ingest::ephemeral().unwrap(), Config::default())
+    }
+
+    /// Returns the number of requests so far. This needs `status_listen`.
+    pub fn requests(&self) -> u64 {
+        let mut connection = TcpStream::connect(self.status.unwrap()).unwrap();
+        connection.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+        let mut response = String::new();
+        connection.read_to_string(&mut response).unwrap();
+        let counters = response.lines().filter(|line| line.starts_with("stratalog_requests_total"));
+        counters.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
     }
 }

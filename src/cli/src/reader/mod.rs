@@ -2,6 +2,8 @@
 
 mod coverage;
 mod merge;
+mod pages;
+mod read_ahead;
 pub(crate) mod rows;
 
 use std::ops::Bound;
