@@ -1,6 +1,7 @@
 //! End-to-end tests of the `stratalog` binary.
 #![allow(clippy::unwrap_used)]
 
+mod batches;
 mod check;
 mod compact;
 mod crash;
@@ -23,6 +24,8 @@ mod other_formats;
 mod partitions;
 mod purge;
 mod read;
+#[cfg(feature = "remote")]
+mod read_ahead;
 #[cfg(feature = "remote")]
 mod remote;
 mod rows;

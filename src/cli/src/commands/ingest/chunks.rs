@@ -8,14 +8,46 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use stratalog::ingest::Ingest;
 
 use super::input::{Lines, Location, ReadControl};
 use crate::error::CliError;
 
 /// The maximum size of a chunk, unless it consists of a single line.
 const MAX_CHUNK_BYTES: usize = 16 << 20;
+/// By default, a chunk has at least this many lines, and more until it has [`DEFAULT_BYTES`].
+const DEFAULT_LINES: usize = 100;
+const DEFAULT_BYTES: u64 = 256 << 10;
+/// A record can be longer than its line, so a default chunk takes only this fraction of the log's limit on a batch.
+const LIMIT_DIVISOR: u64 = 16;
 /// Interval between checks for a stop signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The size at which a chunk is full.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ChunkSize {
+    min_lines: usize,
+    max_lines: usize,
+    /// The size that suffices from `min_lines` on.
+    bytes: usize,
+}
+
+impl ChunkSize {
+    pub(super) fn lines(lines: usize) -> Self {
+        ChunkSize { min_lines: lines, max_lines: lines, bytes: 0 }
+    }
+
+    pub(super) fn default_for(log: &Ingest) -> Self {
+        let max_lines = log.max_batch_size();
+        let bytes = DEFAULT_BYTES.min(log.max_batch_bytes() / LIMIT_DIVISOR) as usize;
+        ChunkSize { min_lines: DEFAULT_LINES.min(max_lines), max_lines, bytes }
+    }
+
+    fn is_reached(self, chunk: &Chunk) -> bool {
+        let lines = chunk.ends.len();
+        lines >= self.max_lines || lines >= self.min_lines && chunk.text.len() >= self.bytes
+    }
+}
 
 /// Consecutive lines of one input.
 #[derive(Debug, Default)]
@@ -48,11 +80,11 @@ impl Chunk {
     }
 
     /// Returns whether the line fits in this chunk and comes from the same input.
-    fn accepts(&self, line: &[u8], location: &Location, max_lines: usize) -> bool {
+    fn accepts(&self, line: &[u8], location: &Location, size: ChunkSize) -> bool {
         match self.ends.last() {
             None => true,
             Some((_, last)) => {
-                self.ends.len() < max_lines
+                !size.is_reached(self)
                     && self.text.len() + line.len() <= MAX_CHUNK_BYTES
                     && Arc::ptr_eq(&last.file, &location.file)
             }
@@ -72,7 +104,7 @@ pub(super) struct Chunks {
 
 struct Shared {
     control: Arc<ReadControl>,
-    max_lines: usize,
+    size: ChunkSize,
     pending: Mutex<PendingChunk>,
     changed: Condvar,
 }
@@ -92,15 +124,10 @@ struct PendingChunk {
 }
 
 impl Chunks {
-    /// Starts the reader thread. Chunks hold up to `max_lines` lines and wait up to `linger` to fill.
-    pub(super) fn start(
-        lines: Lines,
-        max_lines: usize,
-        linger: Option<Duration>,
-    ) -> Result<Chunks, CliError> {
+    /// Starts the reader thread. Chunks wait up to `linger` to fill.
+    pub(super) fn start(lines: Lines, size: ChunkSize, linger: Option<Duration>) -> Result<Chunks, CliError> {
         let control = lines.control();
-        let shared =
-            Arc::new(Shared { control, max_lines, pending: Mutex::default(), changed: Condvar::new() });
+        let shared = Arc::new(Shared { control, size, pending: Mutex::default(), changed: Condvar::new() });
         let reader = Arc::clone(&shared);
         // The thread is detached because it may block on a pipe indefinitely.
         let handle = thread::Builder::new().name("read".to_owned()).spawn(move || reader.read(lines));
@@ -132,7 +159,9 @@ impl Chunks {
             let expired =
                 self.linger.zip(pending.started).is_some_and(|(linger, started)| started.elapsed() >= linger);
             let drained = pending.end.is_some() || stopped && shared.control.is_waiting();
-            if pending.full || drained || expired {
+            // A pipe may be slow, so its chunk grows past the minimum only while no producer is free.
+            let suffices = self.linger.is_some() && pending.chunk.ends.len() >= shared.size.min_lines;
+            if pending.full || drained || expired || suffices {
                 break;
             }
             shared.changed.wait_for(&mut pending, POLL_INTERVAL);
@@ -182,7 +211,7 @@ impl Shared {
                     return;
                 }
             };
-            while !pending.closed && !pending.chunk.accepts(&line, &location, self.max_lines) {
+            while !pending.closed && !pending.chunk.accepts(&line, &location, self.size) {
                 pending.full = true;
                 self.changed.notify_all();
                 self.changed.wait(&mut pending);
@@ -192,8 +221,8 @@ impl Shared {
             }
             pending.chunk.push(&line, location);
             pending.started.get_or_insert_with(Instant::now);
-            if pending.chunk.ends.len() == self.max_lines {
-                pending.full = true;
+            pending.full = self.size.is_reached(&pending.chunk);
+            if pending.full || pending.chunk.ends.len() == self.size.min_lines {
                 self.changed.notify_all();
             }
         }

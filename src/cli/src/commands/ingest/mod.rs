@@ -36,7 +36,7 @@ use crate::output::{self, Output};
 use crate::stop_signal::StopSignal;
 use crate::target::LogFlag;
 use crate::{parse, progress};
-use chunks::Chunks;
+use chunks::{ChunkSize, Chunks};
 use encoder::Encoder;
 use input::{Lines, STDIN};
 use layout::{ColumnArgs, Layout};
@@ -96,10 +96,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", requires = "collection")]
     #[arg(value_parser = parse::positive, allow_negative_numbers = true)]
     first_log_offset: Option<u64>,
-    /// Maximum number of records per batch
-    #[arg(long, value_name = "N", default_value_t = 100)]
+    /// Maximum number of records per batch; by default, a batch of 100 records grows until it has 256 KiB of input
+    #[arg(long, value_name = "N")]
     #[arg(value_parser = parse::number_in(1..=1_048_576), allow_negative_numbers = true)]
-    batch: u32,
+    batch: Option<u32>,
     /// Maximum time to wait for a batch to fill; defaults to 200ms for pipes and no limit for files
     #[arg(long, value_name = "TIME", value_parser = parse::duration, allow_hyphen_values = true)]
     linger: Option<Duration>,
@@ -167,7 +167,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     review::print(&review.news());
     let progress = progress::start(template, total_bytes);
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
-    let mut chunks = Chunks::start(lines, args.batch as usize, linger)?;
+    let size = args.batch.map_or(ChunkSize::default_for(&log), |lines| ChunkSize::lines(lines as usize));
+    let mut chunks = Chunks::start(lines, size, linger)?;
     let mut skipping = encoder.clone();
     let start = load.skip(&mut chunks, &mut skipping, &progress)?;
     review.admit(&skipping.take_survey())?;

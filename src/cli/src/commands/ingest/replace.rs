@@ -9,7 +9,7 @@ use serde::Serialize;
 use stratalog::ingest::{Ingest, RecordView, Replacement};
 use stratalog::{Bytes, Error, StreamId};
 
-use super::chunks::Chunks;
+use super::chunks::{ChunkSize, Chunks};
 use super::encoder::{Encoder, StreamBatch, derived_id};
 use super::input::Lines;
 use super::review::{self, Review};
@@ -64,7 +64,7 @@ fn read_input(
     mut review: Review,
     progress: &ProgressBar,
 ) -> Result<HashMap<StreamId, Replacement>, CliError> {
-    let mut chunks = Chunks::start(lines, CHUNK_LINES, None)?;
+    let mut chunks = Chunks::start(lines, ChunkSize::lines(CHUNK_LINES), None)?;
     let mut replacements = HashMap::new();
     while let Some(chunk) = chunks.next_chunk(|| false)? {
         let batches = encoder.encode_chunk(&chunk)?;
