@@ -1,6 +1,6 @@
 //! Operations for servers and migration tools.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -127,11 +127,6 @@ impl IngestAdmin<'_> {
     /// Returns one page of [`Ingest::collections`]: the first `limit` whose IDs follow `after`.
     pub fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
         self.0.backend()?.list_collections(after, limit)
-    }
-
-    /// Returns these collections with their stored names, except those that have never held a record or are deleted.
-    pub fn find_collections(&self, ids: BTreeSet<StreamId>) -> Result<Vec<StreamName>> {
-        Ok(self.describe(ids)?.iter().filter_map(CollectionInfo::existing_name).collect())
     }
 
     /// Returns the name and status of each collection, whether it exists or not, with one request for many of them.
