@@ -68,7 +68,7 @@ impl FeedOptions {
     /// Sets whether to purge the records that all cursors have passed. Defaults to `false`.
     ///
     /// The log can then no longer repair the store, even if that only loses its last writes in a failover, so prefer a
-    /// [`Retention`](crate::Retention) that keeps recent records. A store that
+    /// regular [`squash`](crate::ingest::Collection::squash). A store that
     /// [flushes later](super::Store#stores-that-flush-later) needs a second cursor.
     pub fn purge(mut self, purge: bool) -> Self {
         self.subscribe = self.subscribe.purge(purge);
