@@ -3,6 +3,8 @@
 //! Log offsets, deletions, cursors, bases, attributes and names are preserved. At most one of the two logs accepts writes:
 //! the source is marked as migrated before it is copied, and the target as [`INCOMPLETE`] until it has been verified.
 
+mod parallel;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{self, File, TryLockError};
@@ -20,10 +22,11 @@ use tempfile::TempDir;
 
 use crate::cluster::markers::{self, CHROMA_CURSORS, Markers};
 use crate::cluster::timers;
+use parallel::Report;
 
-/// Limits on each batch of copied records.
+/// Limits on each batch of copied records. Every thread can have one in memory.
 const BATCH_RECORDS: usize = 10_000;
-const BATCH_BYTES: u64 = 4 << 20;
+const BATCH_BYTES: u64 = 1 << 20;
 
 /// The prefix of the attributes that describe one particular log, and are therefore not copied.
 const LOCAL_PREFIX: &str = "stratalog.local.";
@@ -220,24 +223,22 @@ fn copy(
     // A feed must not take a store that the source has fed for that of another log.
     to.collection(MIGRATED_SEQ_ID.0).set_attribute(MIGRATED_SEQ_ID.1, committed.to_string())?;
     // The deletions precede the log-wide cursors, whose consumers have learned of them already.
-    let deleted = collections.values().filter(|collection| collection.last_deleted > LogOffset(0));
-    continue_logs(to, deleted.clone().map(|collection| (collection.id, collection.last_deleted.next())))?;
-    for collection in deleted {
+    let all = Vec::from_iter(collections.values());
+    let deleted =
+        Vec::from_iter(collections.values().filter(|collection| collection.last_deleted > LogOffset(0)));
+    continue_logs(to, deleted.iter().map(|collection| (collection.id, collection.last_deleted.next())))?;
+    let delete = |collection: &&Collection, _: Report<'_>| {
         tracing::info!(id = %collection.id, "copying an earlier deletion to the target, so that its offsets are not reused");
-        to.admin().delete_if_empty(collection.id)?;
-    }
+        to.admin().delete_if_empty(collection.id).map(drop)
+    };
+    parallel::for_each(&deleted, delete, drop)?;
     continue_logs(to, collections.values().map(|collection| (collection.id, collection.offsets.start)))?;
     let mut done = 0;
-    for collection in collections.values() {
-        let mut next = collection.offsets.start;
-        while next < collection.offsets.end {
-            let count = collection.copy_batch(&source.ingest, to, next)?;
-            next.0 += count;
-            done += count;
-            on_progress(done);
-        }
-        collection.copy_metadata(to)?;
-    }
+    let count = |records| {
+        done += records;
+        on_progress(done);
+    };
+    parallel::for_each(&all, |collection, report| collection.copy(&source.ingest, to, report), count)?;
     for (log, listed) in [("source", source.list()?), ("target", Collection::list(to)?)] {
         let is_changed =
             |collection: &&Collection| listed.get(&collection.id) != collections.get(&collection.id);
@@ -447,6 +448,17 @@ impl Collection {
     /// Any consumer can call its cursor `compaction`, but only the service creates both of Chroma's cursors.
     fn is_chroma_cursor(&self, name: &str) -> bool {
         CHROMA_CURSORS.contains(&name) && self.cursors.contains_key(CHROMA_RETENTION_CURSOR)
+    }
+
+    /// Copies the records, and then everything else.
+    fn copy(&self, from: &Ingest, to: &Ingest, report: Report<'_>) -> Result<()> {
+        let mut next = self.offsets.start;
+        while next < self.offsets.end {
+            let count = self.copy_batch(from, to, next)?;
+            next.0 += count;
+            report(count)?;
+        }
+        self.copy_metadata(to)
     }
 
     /// Copies one batch that starts at `first`, and compares it byte for byte. Returns its number of records.
