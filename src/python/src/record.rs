@@ -180,14 +180,6 @@ impl LogRecord {
         self.0.record.metadata().map(|entries| metadata::to_dict(py, &entries.to_metadata())).transpose()
     }
 
-    /// Returns the metadata as the JSON that `stratalog cat` prints, which can express any float.
-    fn _exact_metadata(&self) -> PyResult<Vec<u8>> {
-        let mut json = Vec::new();
-        let metadata = self.0.record.metadata().map(|entries| entries.to_metadata());
-        ingest::write_metadata(&mut json, &metadata.unwrap_or_default())?;
-        Ok(json)
-    }
-
     fn __repr__(&self) -> String {
         let LogRecord(ingest::LogRecord { seq_id, record, .. }) = self;
         let dimensions = record.embedding().map_or(0, |view| view.dimensions());

@@ -145,6 +145,37 @@ impl Records {
         Ok(list)
     }
 
+    /// Returns the metadata as the JSON that `stratalog cat` prints, with `None` for missing values.
+    fn _metadata_json<'py>(&self, py: Python<'py>) -> PyResult<Vec<Option<Bound<'py, PyString>>>> {
+        let mut json = Vec::new();
+        let to_text = |entry: &ingest::LogRecord| {
+            let Some(entries) = entry.record.metadata() else { return Ok(None) };
+            json.clear();
+            ingest::write_metadata(&mut json, &entries.to_metadata())?;
+            PyString::from_bytes(py, &json).map(Some)
+        };
+        self.0.iter().map(to_text).collect()
+    }
+
+    /// Returns the bits of all embeddings as one int32 array, the length of each, and which of them are of int32. A
+    /// missing embedding has the length -1.
+    fn _joined_embeddings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
+        let views = || self.0.iter().filter_map(|entry| entry.record.embedding());
+        let mut bytes = Vec::new();
+        bytes.try_reserve_exact(views().map(|view| view.as_bytes().len()).sum()).map_err(|_| {
+            PyMemoryError::new_err("cannot allocate a copy of the embeddings; read smaller batches")
+        })?;
+        views().for_each(|view| bytes.extend_from_slice(view.as_bytes()));
+        let length =
+            |entry: &ingest::LogRecord| entry.record.embedding().map_or(-1, |view| view.dimensions() as i64);
+        let is_int32 = |entry: &ingest::LogRecord| {
+            entry.record.embedding().is_some_and(|view| view.encoding() == Encoding::Int32)
+        };
+        let are_int32 = self.0.iter().map(|entry| u8::from(is_int32(entry))).collect();
+        (numpy(py, bytes.into(), "<i4")?, self.int_column(py, length)?, numpy(py, are_int32, "?")?)
+            .into_pyobject(py)
+    }
+
     fn __repr__(&self) -> String {
         match (self.0.first(), self.0.last()) {
             (Some(first), Some(last)) => {

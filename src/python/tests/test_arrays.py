@@ -1,6 +1,7 @@
 """Tests that arrays and data frames are stored correctly or rejected."""
 
 import json
+import math
 import pickle
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -129,6 +130,55 @@ def test_records_can_be_pickled_resubmitted_and_exported(ingest: Ingest) -> None
     assert Records(ingest.collection("copy").read()).to_arrow().drop_columns(positions) == table.drop_columns(
         positions
     )
+
+
+def test_arrow_metadata_has_the_values_of_each_record(ingest: Ingest) -> None:
+    plain = {
+        "é\N{SNOWMAN}\N{GRINNING FACE}": 'ü\N{GRINNING FACE}"\\\n\0\x7f',
+        "floats": [1.0, -0.0, 0.1, 1e300, 1e16, 5e-324],
+        "float": 1.0,
+        "integers": [1, -(2**63), 2**63 - 1],
+        "flags": [True, False],
+        "texts": ['{"#type":', ""],
+        "null": None,
+    }
+    sparse = {"#type": "sparse_vector", "indices": [1], "values": [float(np.float32(0.1))], "tokens": None}
+    infinity = {"#type": "f64_bits", "bits": "7ff0000000000000"}
+    cases: list[tuple[Any, Any]] = [
+        (None, None),
+        ({}, {}),
+        (plain, plain),
+        (plain | {"empty": []}, plain | {"empty": []}),
+        ({"sparse": SparseVector([1], [0.1])}, {"sparse": sparse}),
+        ({"sparse": SparseVector([1], [0.1], ["é"])}, {"sparse": sparse | {"tokens": ["é"]}}),
+        ({"a": math.inf, "b": [1.0, math.inf]}, {"a": infinity, "b": [1.0, infinity]}),
+    ]
+    ingest.collection("notes").append([{"id": "a", "metadata": metadata} for metadata, _ in cases])
+    (records,) = ingest.collection("notes").read_batches()
+    found = [text and json.loads(text) for text in records.to_arrow()["metadata"].to_pylist()]
+    # Unlike `==`, the text tells 1.0 from 1 and `True`, and -0.0 from 0.0.
+    assert json.dumps(found, sort_keys=True) == json.dumps([value for _, value in cases], sort_keys=True)
+
+
+@pytest.mark.parametrize(
+    ("vectors", "number"),
+    [
+        ([None, None, None], pa.float32()),
+        ([np.float32([0.5, math.inf]), None, np.float32([]), np.float32([1, 2, 3]), None], pa.float32()),
+        ([None, np.int32([-1, 2**31 - 1]), np.int32([7])], pa.int32()),
+        ([np.int32([0x7F800001]), None, np.float32([0.1, 2])], pa.float64()),
+    ],
+)
+@pytest.mark.filterwarnings("error")
+def test_arrow_embeddings_are_exact(
+    ingest: Ingest, monkeypatch: pytest.MonkeyPatch, vectors: list[Any], number: Any
+) -> None:
+    monkeypatch.setattr("stratalog._arrays._CHUNK_ROWS", 2)
+    ingest.collection("notes").append([{"id": "a", "embedding": vector} for vector in vectors])
+    (records,) = ingest.collection("notes").read_batches()
+    column = records.to_arrow()["embedding"]
+    assert column.type == pa.list_(number)
+    assert column.to_pylist() == [None if vector is None else vector.tolist() for vector in vectors]
 
 
 def test_raw_record_can_be_pickled() -> None:

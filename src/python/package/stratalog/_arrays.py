@@ -10,6 +10,7 @@ import json
 import math
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from importlib import import_module
 from typing import Any
@@ -18,7 +19,7 @@ from uuid import UUID
 import numpy as np
 import numpy.typing as npt
 
-from ._native import Batch, LogRecord, Records
+from ._native import Batch, Records
 from .errors import InvalidArgumentError
 
 _EPOCH = datetime.date(1970, 1, 1).toordinal()
@@ -208,36 +209,46 @@ def to_arrow(records: Records) -> Any:
         "time": pa.array(records.unix_micros, pa.timestamp("us", "UTC")),
         "id": pa.array(records.ids, pa.string()),
         "operation": pa.array(records.operations, pa.string()),
-        "embedding": _to_lists(pa, [record.embedding for record in records]),
+        "embedding": _to_lists(pa, records),
         "document": pa.array(records.documents, pa.string()),
         "uri": pa.array(records.uris, pa.string()),
-        "metadata": pa.array(list(map(_metadata_json, records)), pa.string()),
+        "metadata": pa.array(_metadata_json(records), pa.string()),
     }
     return pa.table(columns)
 
 
-def _metadata_json(record: LogRecord) -> str | None:
-    if (metadata := record.metadata) is None:
-        return None
-    try:
-        return _ENCODER.encode(metadata)
-    except ValueError:  # JSON has no NaN or infinity.
-        return record._exact_metadata().decode()
+def _metadata_json(records: Records) -> list[str | None]:
+    texts = records._metadata_json()
+    for index, text in enumerate(texts):
+        # Unlike `stratalog cat`, this column has `[]` for an empty list, and a sparse vector's fields as Python sees them.
+        if text and '{"#type":' in text:
+            with suppress(ValueError):  # JSON has no NaN or infinity.
+                texts[index] = _ENCODER.encode(records[index].metadata)
+    return texts
 
 
-def _to_lists(pa: Any, vectors: list[npt.NDArray[Any] | None]) -> Any:
-    """Return an Arrow column of lists, whose numbers are copied once."""
-    # A mixture of float32 and int32 is promoted to float64, which holds both exactly.
-    dtype = np.result_type(*{row.dtype for row in vectors if row is not None} or [np.dtype(np.float32)])
+def _to_lists(pa: Any, records: Records) -> Any:
+    """Return the embeddings as an Arrow column of lists."""
+    integers, lengths, are_int32 = records._joined_embeddings()
+    are_missing, lengths = lengths < 0, np.maximum(lengths, 0)
+    numbers: npt.NDArray[Any] = integers.view("<f4")
+    if are_int32.any():
+        # A mixture of float32 and int32 is promoted to float64, which holds both exactly.
+        is_mixed = not (are_int32 | are_missing).all()
+        with np.errstate(invalid="ignore"):  # The bits of an integer can be those of a signaling NaN.
+            numbers = np.where(are_int32.repeat(lengths), integers, numbers) if is_mixed else integers
+    offsets = np.concatenate([[0], lengths.cumsum()])
     chunks = []
-    for start in range(0, len(vectors), _CHUNK_ROWS):
-        rows = vectors[start : start + _CHUNK_ROWS]
-        offsets = pa.array(np.cumsum([0, *(0 if row is None else len(row) for row in rows)]), pa.int32())
-        numbers = np.concatenate([np.empty(0, dtype), *(row for row in rows if row is not None)])
+    for start in range(0, len(records), _CHUNK_ROWS):
+        bounds = offsets[start : start + _CHUNK_ROWS + 1]
         chunks.append(
-            pa.ListArray.from_arrays(offsets, numbers, mask=pa.array([row is None for row in rows]))
+            pa.ListArray.from_arrays(
+                pa.array(bounds - bounds[0], pa.int32()),
+                numbers[bounds[0] : bounds[-1]],
+                mask=pa.array(are_missing[start : start + _CHUNK_ROWS]),
+            )
         )
-    return pa.chunked_array(chunks, pa.list_(pa.from_numpy_dtype(dtype)))
+    return pa.chunked_array(chunks, pa.list_(pa.from_numpy_dtype(numbers.dtype)))
 
 
 def _numbers(name: str, value: Any) -> npt.NDArray[Any]:
