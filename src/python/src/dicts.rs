@@ -1,6 +1,8 @@
 //! Reads `OperationRecord` dicts as the rows of a table.
 
-use pyo3::buffer::PyBuffer;
+use std::ffi::CStr;
+
+use pyo3::buffer::{Element, PyBuffer};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedStr;
 use pyo3::sync::PyOnceLock;
@@ -80,13 +82,14 @@ fn read_embedding(value: &Bound<'_, PyAny>, encoding: Option<Encoding>, room: &m
         {
             return Ok(floats.into());
         }
-        // A subclass may have a mask, and PyO3 mistakes big-endian formats for native ones.
-        if value.is_exact_instance(NDARRAY.import(py, "numpy", "ndarray")?)
-            && let Ok(floats) = PyBuffer::<f32>::get(value)
-            && (floats.format(), floats.dimensions()) == (c"f", 1)
-            && room.fits(floats.item_count(), size_of::<f32>())
-        {
-            return floats.to_vec(py).map(|floats| Value::Embedding(floats.into()));
+        // A subclass may have a mask. NumPy's own conversion would give up the GIL several times for each long vector.
+        if value.is_exact_instance(NDARRAY.import(py, "numpy", "ndarray")?) {
+            if let Some(floats) = vector_buffer::<f32>(value, c"f", room) {
+                return floats.to_vec(py).map(|floats| Value::Embedding(floats.into()));
+            }
+            if let Some(floats) = vector_buffer::<f64>(value, c"d", room) {
+                return floats.to_vec(py).map(Value::from);
+            }
         }
     }
     let arrays = py.import("stratalog._arrays")?;
@@ -100,4 +103,17 @@ fn read_embedding(value: &Bound<'_, PyAny>, encoding: Option<Encoding>, room: &m
         Ok(floats) => floats.to_vec(py).map(|floats| Value::Embedding(floats.into())),
         Err(_) => PyBuffer::<i32>::get(&array)?.to_vec(py).map(|integers| Value::Embedding(integers.into())),
     }
+}
+
+/// Returns the buffer of a one-dimensional array, if it has this `format` and fits. PyO3 alone mistakes big-endian formats
+/// for native ones.
+fn vector_buffer<T: Element>(
+    array: &Bound<'_, PyAny>,
+    format: &CStr,
+    room: &mut Room,
+) -> Option<PyBuffer<T>> {
+    PyBuffer::get(array).ok().filter(|buffer| {
+        (buffer.format(), buffer.dimensions()) == (format, 1)
+            && room.fits(buffer.item_count(), size_of::<f32>())
+    })
 }
