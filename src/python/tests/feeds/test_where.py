@@ -253,6 +253,27 @@ def test_sqlite_returns_a_page_as_one_row(create, monkeypatch):
     assert len(rows) < 20
 
 
+def test_sqlite_deletes_rows_and_lists_positions_in_few_steps(create, monkeypatch):
+    """Each statement, and each row of a result, would wait for the interpreter's lock while another thread is busy."""
+
+    def connect_and_count(*arguments, **options):
+        connection = connect(*arguments, **options)
+        connection.row_factory = lambda cursor, row: steps.append(row) or row
+        connection.set_trace_callback(steps.append)
+        return connection
+
+    store, connect, steps = create(dimensions=2), sqlite3.connect, []
+    others = {write_line(store, [{}]) for _ in range(40)}
+    collection = write_line(store, [{}] * 1000)
+    monkeypatch.setattr(sqlite3, "connect", connect_and_count)
+    assert store.positions().keys() >= others
+    assert len(steps) < 20
+    with store.open(collection) as stored:
+        stored.write(Changes([], [str(n) for n in range(1, 1000)]), stored.position())
+    assert len(steps) < 50
+    assert [row.id for row in store.get(collection, map(str, range(1000)))] == ["0"]
+
+
 def test_sqlite_reads_rows_that_are_too_large_for_one_value(create, monkeypatch):
     def connect_with_a_low_limit(*arguments, **options):
         connection = connect(*arguments, **options)
