@@ -21,7 +21,7 @@ import numpy as np
 
 from ...errors import InvalidArgumentError, RepairError
 from ...rows import Row
-from .._arguments import Vector
+from .._arguments import Vector, join_vectors
 from .._distances import Distance
 from .._embedding.chunks import Split
 from .._embedding.model import Embed, Model
@@ -36,6 +36,7 @@ from ._where import to_sql
 with needs_extra("lancedb"):
     import lancedb
     import pyarrow as pa
+    from lancedb.expr import col
     from lancedb.index import BTree
 
 __all__ = ["LanceDB"]
@@ -121,13 +122,12 @@ class LanceDB(GroupedStore):
         return {item["key"]: item["position"] for item in items}
 
     def _read_rows(self, keys: list[tuple[str, str]]) -> dict[tuple[str, str], Row]:
-        condition = _among("key", (row_key(*key) for key in keys))
-        items = self._select(condition, ["collection", *Row._fields])
-        return {
-            (collection, item["id"]): Row(**item | {"metadata": json.loads(item["metadata"])})
-            for item in items
-            if (collection := item.pop("collection")) is not None
-        }
+        def read(table: Any) -> list[tuple[str, Row]]:
+            # LanceDB is slow to parse a long list in SQL.
+            query = table.search().where(col("key").isin(row_key(*key) for key in keys))
+            return _to_rows(query.select(["collection", *Row._fields]).limit(None).to_arrow(timeout=_TIMEOUT))
+
+        return {(collection, row.id): row for collection, row in (self._read(read) if keys else ())}
 
     def _select(self, condition: str, columns: list[str], limit: int | None = None) -> list[dict[str, Any]]:
         return self._read(lambda table: _select(table, condition, columns, limit))
@@ -200,25 +200,27 @@ class LanceDB(GroupedStore):
         """Return the rows of the blocks, their deletions, the guard, and their positions, whose keys are the collections."""
         collections = [block.collection for block in blocks for _ in block.upserts]
         rows = [row for block in blocks for row in block.upserts.values()]
-        deleted = [row_key(block.collection, id) for block in blocks for id in block.deletes]
-        others = [_GUARD, *deleted, *(block.collection for block in blocks)]
-        blanks = [None] * len(others)
-        vectors = [row.embedding for row in rows] + blanks
         zeros = np.zeros(self._dimensions, np.float32)
-        values = pa.array(np.concatenate([zeros if vector is None else vector for vector in vectors]))
-        is_missing = pa.array([vector is None for vector in vectors])
+        values = pa.array(join_vectors(zeros if row.embedding is None else row.embedding for row in rows))
+        is_missing = pa.array([row.embedding is None for row in rows], pa.bool_())
         columns = {
-            "key": [*map(row_key, collections, (row.id for row in rows)), *others],
-            "collection": collections + blanks,
-            "id": [row.id for row in rows] + blanks,
-            "document": [row.document for row in rows] + blanks,
-            "uri": [row.uri for row in rows] + blanks,
-            "metadata": [to_json(row.metadata) for row in rows] + blanks,
-            "position": [None] * (len(vectors) - len(blocks)) + [block.new_position for block in blocks],
-            "seq_id": [*(row.seq_id for row in rows), secrets.randbits(63), *blanks[1:]],
+            "key": list(map(row_key, collections, (row.id for row in rows))),
+            "collection": collections,
+            "id": [row.id for row in rows],
+            "document": [row.document for row in rows],
+            "uri": [row.uri for row in rows],
+            "metadata": [to_json(row.metadata) for row in rows],
+            "position": [None] * len(rows),
+            "seq_id": [row.seq_id for row in rows],
             "embedding": pa.FixedSizeListArray.from_arrays(values, self._dimensions, mask=is_missing),
         }
-        return pa.table(columns, schema=self._schema)
+        others = [
+            {"key": _GUARD, "seq_id": secrets.randbits(63)},
+            *({"key": row_key(block.collection, id)} for block in blocks for id in block.deletes),
+            *({"key": block.collection, "position": block.new_position} for block in blocks),
+        ]
+        # LanceDB's check of the vectors takes four times as long for a chunk in which one is missing.
+        return pa.concat_tables([pa.table(columns, schema=self._schema), pa.Table.from_pylist(others, self._schema)])
 
     def _search(self, collection: str, vector: Vector, limit: int, conditions: list[Condition]) -> list[Match]:
         where = " and ".join([f"collection = '{collection}'", *to_sql(conditions)])
@@ -308,6 +310,18 @@ def _create_index(table: Any) -> None:
 def _select(table: Any, condition: str, columns: list[str], limit: int | None = None) -> list[dict[str, Any]]:
     items: list[dict[str, Any]] = table.search().where(condition).select(columns).limit(limit).to_list(timeout=_TIMEOUT)
     return items
+
+
+def _to_rows(found: Any) -> list[tuple[str, Row]]:
+    """Return each row in an Arrow table with its collection, except those that a commit has emptied."""
+    found = found.filter(found["collection"].is_valid())
+    column = found["embedding"].combine_chunks()
+    vectors = iter(column.flatten().to_numpy().reshape(-1, column.type.list_size))
+    rows = []
+    for item, has_vector in zip(found.drop_columns("embedding").to_pylist(), column.is_valid().to_pylist(), strict=True):
+        item |= {"embedding": next(vectors) if has_vector else None, "metadata": json.loads(item["metadata"])}
+        rows.append((item.pop("collection"), Row(**item)))
+    return rows
 
 
 def _among(column: str, keys: Iterable[str]) -> str:
