@@ -1,10 +1,10 @@
-"""Compares a search with ``where`` with each database's own filtered query on the same table.
+"""Compares ``get``, and a search with ``where``, with each database's own query on the same table.
 
     TEST_SERVER=pgvector src/postgres/cluster --one python benches/python/filters.py
 
-The rows are those of ``stores.py``, and each has a list of readers. The filters pass 100%, 10% and 0.1% of them. The peer is the
-fastest of a database's queries whose recall at 10 is at least 0.95, or else the one with the best recall. A ratio is its time over
-ours. This needs the stores' extras, and the package ``pgvector``.
+The rows are those of ``stores.py``, in a small and a large table, and each has a list of readers. The filters pass 100%, 10% and
+0.1% of them. The peer is the fastest of a database's queries whose recall at 10 is at least ours, or else the one with the best
+recall. A ratio is its time over ours. This needs the stores' extras, and the package ``pgvector``.
 """
 
 from __future__ import annotations
@@ -14,22 +14,34 @@ import random
 import statistics
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import samples
 from store_peers import PEERS, Record
 from stores import Case, fill, median_time, tenant
 
-ROWS = 24_000
+SIZES = {"small": 1000, "large": 24_000}
 QUERIES = 20
+TIMED_QUERIES = 5
+"""The queries of one round. The recall is that of all."""
 LIMIT = 10
-MIN_RECALL = 0.95
 SHARES = {"everyone": 1.0, "team": 0.1, "ann": 0.001}
 """The share of the rows that each reader may read."""
 
 Search = Callable[[Any], list[str]]
 """A function from a vector to the IDs of the nearest rows that pass a filter."""
+
+
+class Table(NamedTuple):
+    """A filled table, and the vectors to search for in it."""
+
+    kind: str
+    size: str
+    store: Any
+    peer: Any
+    records: list[Record]
+    queries: list[Any]
 
 
 def sqlite_queries(peer: Any, collection: str, reader: str) -> Iterator[Search]:
@@ -114,59 +126,67 @@ def measure_recall(search: Search, passing: list[Record], queries: list[Any]) ->
     return statistics.mean(shares)
 
 
-def compare(case: Case, rounds: int, file: samples.Samples) -> None:
-    """Print a row for each filter."""
+def compare_where(table: Table, reader: str, rounds: int, file: samples.Samples) -> None:
+    def ours(query: Any) -> list[str]:
+        return [match.id for match in table.store.search(tenant(0), query, LIMIT, where={"readers": reader})]
 
-    def search(reader: str, query: Any) -> list[str]:
-        return [match.id for match in store.search(tenant(0), query, LIMIT, where={"readers": reader})]
+    passing = [record for record in table.records if reader in record["metadata"]["readers"]]
+    choices = list(OWN_QUERIES[table.kind](table.peer, str(tenant(0)), reader))
+    recalls = {call: measure_recall(call, passing, table.queries) for call in [ours, *choices]}
+    needed = min(recalls[ours], max(recalls[call] for call in choices))
+    good = [call for call in choices if recalls[call] >= needed]
+    theirs = good[0] if len(good) == 1 else min(good, key=partial(median_time, arguments=table.queries))
 
-    records = give_readers(case.records(max(1, round(ROWS * case.scale))))
+    timed = table.queries[:TIMED_QUERIES]
+    times = samples.interleave(partial(median_time, ours, timed), partial(median_time, theirs, timed), rounds)
+    name = f"where-{100 * SHARES[reader]:g}-{table.size}-{table.kind}"
+    print(
+        f"| {name} | {samples.summarize(*times)} | {recalls[ours]:.3f} | {recalls[theirs]:.3f} |", flush=True
+    )
+    file.add(name, *times)
+    file.add(f"{name} (recall)", [recalls[ours]], [recalls[theirs]])
+
+
+def compare_get(table: Table, count: int, rounds: int, file: samples.Samples) -> None:
+    rng, ids = random.Random(2), [record["id"] for record in table.records]
+    requests = [rng.sample(ids, min(count, len(ids))) for _ in range(TIMED_QUERIES)]
+    ours, theirs = partial(table.store.get, tenant(0)), partial(table.peer.get, str(tenant(0)))
+    assert len(ours(requests[0])) == len(theirs(requests[0])) == len(requests[0])
+    times = samples.interleave(
+        partial(median_time, ours, requests), partial(median_time, theirs, requests), rounds
+    )
+    name = f"get-{count}-{table.kind}"
+    print(f"| {name} | {samples.summarize(*times)} | | |", flush=True)
+    file.add(name, *times)
+
+
+def compare(case: Case, size: str, rounds: int, file: samples.Samples) -> None:
+    records = give_readers(case.records(max(1, round(SIZES[size] * case.scale))))
     queries = [record["embedding"] for record in case.records(QUERIES, seed=2)]
     with case.start() as (peer, store, ingest):
         fill(ingest, store, records)
-        for reader, share in SHARES.items():
-            passing = [record for record in records if reader in record["metadata"]["readers"]]
-            ours, choices = (
-                partial(search, reader),
-                list(OWN_QUERIES[case.kind](peer, str(tenant(0)), reader)),
-            )
-            recalls = {call: measure_recall(call, passing, queries) for call in [ours, *choices]}
-            needed = min(MIN_RECALL, max(recalls[call] for call in choices))
-            good = [call for call in choices if recalls[call] >= needed]
-            theirs = good[0] if len(good) == 1 else min(good, key=partial(median_time, arguments=queries))
-
-            times: dict[Search, list[float]] = {ours: [], theirs: []}
-            for _ in range(rounds):
-                for call in random.sample(list(times), 2):
-                    times[call].append(median_time(call, queries))
-            ratios = sorted(peer / own for own, peer in zip(*times.values(), strict=True))
-            cells = [
-                case.kind,
-                f"{100 * share:g}%",
-                *(f"{recalls[call]:.3f}" for call in times),
-                *(f"{1000 * statistics.median(seconds):,.1f}" for seconds in times.values()),
-                f"{statistics.median(ratios):.2f}",
-                f"{ratios[0]:.2f} to {ratios[-1]:.2f}",
-            ]
-            print(f"| {' | '.join(cells)} |", flush=True)
-            workload = f"where-{100 * share:g}-{case.kind}"
-            file.add(workload, *times.values())
-            file.add(f"{workload} (recall)", [recalls[ours]], [recalls[theirs]])
+        table = Table(case.kind, size, store, peer, records, queries)
+        for reader in SHARES:
+            compare_where(table, reader, rounds, file)
+        for count in (10, 1000) if size == "large" else ():
+            compare_get(table, count, rounds, file)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--stores", nargs="+", choices=PEERS, default=list(PEERS))
+    parser.add_argument("--sizes", nargs="+", choices=SIZES, default=list(SIZES))
     parser.add_argument("--scale", type=float, default=1, help="multiplies the number of rows")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--directory", help="where to put the files; defaults to the temporary directory")
     samples.add_option(parser)
     args = parser.parse_args()
     file = samples.Samples(args.csv)
-    print("| Store | Passes | Our recall | Peer's recall | Ours, ms | Peer, ms | Ratio | Range |")
-    print("|---|--:|--:|--:|--:|--:|--:|---|")
+    print("| Workload | Ours, ms | Peer, ms | Ratio | Range | Our recall | Peer's recall |")
+    print("|---|--:|--:|--:|---|--:|--:|")
     for kind in args.stores:
-        compare(Case(kind, 384, args.scale, args.directory), args.rounds, file)
+        for size in args.sizes:
+            compare(Case(kind, 384, args.scale, args.directory), size, args.rounds, file)
 
 
 if __name__ == "__main__":

@@ -12,15 +12,14 @@ import argparse
 import asyncio
 import gzip
 import json
-import random
 import socket
-import statistics
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -164,13 +163,11 @@ def main() -> None:
             tempfile.TemporaryDirectory() as directory,
             WORKLOADS[name](Bench(args.programs, args.scale, Path(directory))) as pair,
         ):
-            orders = (random.sample([0, 1], 2) for _ in range(args.rounds))
-            rounds = [{index: seconds(pair[index]) for index in order} for order in orders]
-        ours, theirs = (1000 * statistics.median(times[index] for times in rounds) for index in [0, 1])
-        ratios = sorted(times[1] / times[0] for times in rounds)
-        spread = f"{statistics.median(ratios):.2f} | {ratios[0]:.2f} to {ratios[-1]:.2f}"
-        print(f"| {name} | {ours:,.1f} | {theirs:,.1f} | {spread} |", flush=True)
-        file.add(name, (times[0] for times in rounds), (times[1] for times in rounds))
+            ours, theirs = samples.interleave(
+                partial(seconds, pair[0]), partial(seconds, pair[1]), args.rounds
+            )
+        print(f"| {name} | {samples.summarize(ours, theirs)} |", flush=True)
+        file.add(name, ours, theirs)
 
 
 if __name__ == "__main__":

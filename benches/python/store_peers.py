@@ -22,6 +22,7 @@ from uuid import UUID
 import numpy as np
 from stratalog.stores import VectorStore
 from stratalog.stores._local_files import sync_file_system
+from stratalog.stores._vector_store import row_key
 
 Record = dict[str, Any]
 
@@ -63,6 +64,14 @@ class SQLitePeer:
         ids, blobs = zip(*self.connect().execute(select, [tenant]), strict=True)
         vectors = np.frombuffer(b"".join(blobs), np.float32).reshape(len(ids), -1)
         return [ids[index] for index in np.argsort(-(vectors @ query) / np.linalg.norm(vectors, axis=1))[:10]]
+
+    def get(self, tenant: str, ids: list[str]) -> list[Any]:
+        select = f"""select id, embedding, document, metadata from items
+            where collection = ? and id in ({", ".join("?" * len(ids))})"""
+        return [
+            (id, np.frombuffer(blob, np.float32), document, json.loads(metadata))
+            for id, blob, document, metadata in self.connect().execute(select, [tenant, *ids])
+        ]
 
 
 class PgVectorPeer:
@@ -111,6 +120,12 @@ class PgVectorPeer:
         with self.pool.connection() as connection:
             connection.execute(settings, prepare=False)
             return [id for id, *_ in connection.execute(select, [tenant, query])]
+
+    def get(self, tenant: str, ids: list[str]) -> list[Any]:
+        select = "select id, embedding, document, metadata from items where collection = %s and id = any(%s)"
+        with self.pool.connection() as connection:
+            rows: list[Any] = connection.execute(select, [tenant, ids], binary=True).fetchall()
+            return rows
 
 
 class LanceDBPeer:
@@ -166,6 +181,15 @@ class LanceDBPeer:
             for item in search.select(["id", "document", "metadata", "_distance"]).limit(10).to_list()
         ]
 
+    def get(self, tenant: str, ids: list[str]) -> list[Any]:
+        self.table = self.database.open_table("items") if self.table is None else self.table
+        # Only the keys have an index.
+        keys = ", ".join(f"'{row_key(tenant, id)}'" for id in ids)
+        found = (
+            self.table.search().where(f"key in ({keys})").select(["id", "embedding", "document", "metadata"])
+        )
+        return [item | {"metadata": json.loads(item["metadata"])} for item in found.limit(None).to_list()]
+
 
 class ChromaPeer:
     def __init__(self, directory: Path, stack: ExitStack) -> None:
@@ -197,6 +221,11 @@ class ChromaPeer:
     def search(self, tenant: str, query: Any) -> list[str]:
         ids: list[str] = self.collection(tenant).query([query], n_results=10)["ids"][0]
         return ids
+
+    def get(self, tenant: str, ids: list[str]) -> list[Any]:
+        fields = ["embeddings", "documents", "metadatas"]
+        found = self.collection(tenant).get(ids, include=fields)
+        return list(zip(*(found[field] for field in ["ids", *fields]), strict=True))
 
 
 @contextmanager

@@ -13,7 +13,6 @@ import gzip
 import json
 import random
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -208,15 +207,12 @@ def main() -> None:
         for case in (
             Case(kind, size, args.scale, args.directory) for kind in args.stores for size in args.dimensions
         ):
-            rounds = list(WORKLOADS[workload](case, args.rounds))
-            ours, theirs = (1000 * statistics.median(times) for times in zip(*rounds, strict=True))
-            ratios = sorted(peer / own for own, peer in rounds)
-            spread = f"{statistics.median(ratios):.2f} | {ratios[0]:.2f} to {ratios[-1]:.2f}"
+            ours, theirs = zip(*WORKLOADS[workload](case, args.rounds), strict=True)
             print(
-                f"| {workload} | {case.kind} | {case.dimensions} | {ours:,.1f} | {theirs:,.1f} | {spread} |"
+                f"| {workload} | {case.kind} | {case.dimensions} | {samples.summarize(ours, theirs)} |",
+                flush=True,
             )
-            sys.stdout.flush()
-            file.add(f"{workload}-{case.kind}-{case.dimensions}", *zip(*rounds, strict=True))
+            file.add(f"{workload}-{case.kind}-{case.dimensions}", ours, theirs)
 
 
 if __name__ == "__main__":
