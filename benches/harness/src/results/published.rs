@@ -31,7 +31,7 @@ pub(super) fn recovery_chart(runs: &Runs) -> Result<String> {
 }
 
 pub(super) fn tables() -> impl Iterator<Item = Table> {
-    [ingest(), appends(), reads(), recovery(), servers(), feeds(), chroma()].into_iter().flatten()
+    [ingest(), appends(), reads(), recovery(), servers(), feeds(), rows(), chroma()].into_iter().flatten()
 }
 
 fn ingest() -> Vec<Table> {
@@ -262,6 +262,38 @@ fn feeds() -> Vec<Table> {
             .column("LanceDB", Of("-lancedb-384", &BEST))
             .column("Chroma", Of("-chroma-384", &BEST)),
         Table::new("interfaces", &["interfaces"], "Operation", INTERFACES).column("Ratio", BEST),
+    ]
+}
+
+fn rows() -> Vec<Table> {
+    const ROWS: Names = &[
+        ("`rows`, against a table of the current rows in SQLite", "rows"),
+        ("`cat --rows`, against `cat`", "rows_cli"),
+        ("`replace` without changes, against LangChain's `index`", "unchanged"),
+        ("`replace` that changes a tenth, against `delete` and `append`", "replace"),
+        ("`ingest --replace`, against `delete` and `ingest`", "replace_cli"),
+        ("`squash`, against moving the rows to another collection", "squash"),
+        ("The command `squash`, against `cat --rows`, `delete` and `ingest`", "squash_cli"),
+    ];
+    const FILTERS: Names = &[
+        ("`where` passes all of 1,000 rows", "where-100-small"),
+        ("10% of them", "where-10-small"),
+        ("0.1% of them", "where-0.1-small"),
+        ("`where` passes all of 24,000 rows", "where-100-large"),
+        ("10% of them", "where-10-large"),
+        ("0.1% of them", "where-0.1-large"),
+        ("`get` of 10 rows among 24,000", "get-10"),
+        ("1,000 of them", "get-1000"),
+    ];
+    vec![
+        Table::new("rows", &["rows"], "Ratio", ROWS)
+            .column("1,000 rows", Of("-small", &BEST))
+            .column("20,000 rows", Of("-large", &BEST)),
+        Table::new("filters", &["filters"], "Ratio", FILTERS)
+            .column("SQLite", Of("-sqlite", &BEST))
+            .column("pgvector", Of("-pgvector", &BEST))
+            .column("LanceDB", Of("-lancedb", &BEST))
+            .column("Chroma", Of("-chroma", &BEST)),
     ]
 }
 
