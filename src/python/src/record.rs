@@ -180,14 +180,6 @@ impl LogRecord {
         self.0.record.metadata().map(|entries| metadata::to_dict(py, &entries.to_metadata())).transpose()
     }
 
-    /// Returns the metadata as the JSON that `stratalog cat` prints, which can express any float.
-    fn _exact_metadata(&self) -> PyResult<Vec<u8>> {
-        let mut json = Vec::new();
-        let metadata = self.0.record.metadata().map(|entries| entries.to_metadata());
-        ingest::write_metadata(&mut json, &metadata.unwrap_or_default())?;
-        Ok(json)
-    }
-
     fn __repr__(&self) -> String {
         let LogRecord(ingest::LogRecord { seq_id, record, .. }) = self;
         let dimensions = record.embedding().map_or(0, |view| view.dimensions());
@@ -218,6 +210,12 @@ pub(crate) fn embedding_array<'py>(py: Python<'py>, embedding: &Embedding) -> Py
         floats => (floats.to_vec().into_iter().flat_map(f32::to_le_bytes).collect(), "<f4"),
     };
     numpy(py, bytes.into(), dtype)
+}
+
+/// Returns the square of the length of a vector of native 32-bit floats. Unlike NumPy, this keeps the GIL.
+#[pyfunction]
+pub(crate) fn squared_length(vector: &[u8]) -> f32 {
+    vector.as_chunks().0.iter().map(|bytes| f32::from_ne_bytes(*bytes).powi(2)).sum()
 }
 
 /// Wraps `bytes` in a NumPy array without copying.
