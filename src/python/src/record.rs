@@ -212,12 +212,6 @@ pub(crate) fn embedding_array<'py>(py: Python<'py>, embedding: &Embedding) -> Py
     numpy(py, bytes.into(), dtype)
 }
 
-/// Returns the square of the length of a vector of native 32-bit floats. Unlike NumPy, this keeps the GIL.
-#[pyfunction]
-pub(crate) fn squared_length(vector: &[u8]) -> f32 {
-    vector.as_chunks().0.iter().map(|bytes| f32::from_ne_bytes(*bytes).powi(2)).sum()
-}
-
 /// Wraps `bytes` in a NumPy array without copying.
 pub(crate) fn numpy<'py>(py: Python<'py>, bytes: Bytes, dtype: &str) -> PyResult<Bound<'py, PyAny>> {
     static FROM_BUFFER: PyOnceLock<Py<PyAny>> = PyOnceLock::new();

@@ -253,6 +253,25 @@ def test_sqlite_returns_a_page_as_one_row(create, monkeypatch):
     assert len(rows) < 20
 
 
+@pytest.mark.parametrize("dimensions", [1, 8, 19, 384])
+@pytest.mark.parametrize("distance", ["cosine", "l2", "inner_product"])
+def test_sqlite_computes_exact_distances(create, distance, dimensions):
+    rng = np.random.default_rng(dimensions)
+    lengths = 10.0 ** rng.integers(-15, 15, (40, 1))
+    query, *vectors = (rng.normal(size=(40, dimensions)) * lengths).astype(np.float32)
+    store, collection = create(dimensions=dimensions, distance=distance), str(uuid4())
+    with store.open(collection) as stored:
+        stored.write(Changes([Row(str(n), 1, vector, None, None, {}) for n, vector in enumerate(vectors)], []), "1")
+    a, b = np.array(vectors, float), query.astype(float)
+    expected = {
+        "cosine": 1 - a @ b / np.linalg.norm(a, axis=1) / np.linalg.norm(b),
+        "l2": np.linalg.norm(a - b, axis=1),
+        "inner_product": -a @ b,
+    }[distance]
+    found = {int(match.id): match.distance for match in store.search(collection, query, limit=40)}
+    assert found == pytest.approx(dict(enumerate(expected)), rel=1e-9)
+
+
 def test_sqlite_deletes_rows_and_lists_positions_in_few_steps(create, monkeypatch):
     """Each statement, and each row of a result, would wait for the interpreter's lock while another thread is busy."""
 
