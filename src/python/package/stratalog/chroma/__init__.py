@@ -4,7 +4,7 @@
 unmodified Chroma as a cache of that.
 
 That client and ``stratalog-chroma serve`` are experimental, because they depend on the internals of Chroma 1.5.9.
-Any release can change them, and an upgrade may need ``stratalog-chroma export`` and ``import``.
+Any release can change them.
 
 ``StrataLog`` and ``settings`` belong to the plug-in for Chroma's legacy engine. They need the
 ``chroma-plugin`` extra and are imported on first use.
