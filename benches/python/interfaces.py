@@ -2,7 +2,7 @@
 
     python benches/python/interfaces.py target/release
 
-The directory has ``stratalog`` with the feature ``remote``, and ``stratalogd``. A ratio is the alternative's time over ours. This
+The directory has ``stratalog`` with the features ``remote`` and ``parquet``, and ``stratalogd``. A ratio is the alternative's time over ours. This
 needs pyarrow.
 """
 
@@ -12,6 +12,7 @@ import argparse
 import asyncio
 import gzip
 import json
+import random
 import socket
 import subprocess
 import tempfile
@@ -20,6 +21,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from itertools import count, groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -41,14 +44,14 @@ class Bench:
         with gzip.open(SAMPLE) as lines:
             self.sample = [json.loads(line) for line in lines]
 
-    def records(self, count: int) -> list[dict[str, Any]]:
+    def records(self, number: int) -> list[dict[str, Any]]:
         sample = [
             item | {"operation": "upsert", "embedding": np.float32(item["embedding"])} for item in self.sample
         ]
-        return [sample[n % len(sample)] | {"id": str(n)} for n in range(round(count * self.scale))]
+        return [sample[n % len(sample)] | {"id": str(n)} for n in range(round(number * self.scale))]
 
-    def command(self, *arguments: object) -> None:
-        command = [self.programs / "stratalog", *map(str, arguments)]
+    def command(self, *arguments: object, program: str = "stratalog") -> None:
+        command = [self.programs / program, *map(str, arguments)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     @contextmanager
@@ -66,10 +69,10 @@ class Bench:
                 server.terminate()
 
 
-def append_async(ingest: stratalog.Ingest, records: list[Any], tenants: int = TENANTS) -> None:
+def append_async(ingest: stratalog.Ingest, records: list[Any]) -> None:
     async def produce(task: int) -> None:
         for n in range(task, len(records), TENANTS):
-            await ingest.collection(f"tenant {n % tenants}").append_async([records[n]])
+            await ingest.collection(f"tenant {n % TENANTS}").append_async([records[n]])
 
     async def produce_all() -> None:
         await asyncio.gather(*map(produce, range(TENANTS)))
@@ -77,16 +80,68 @@ def append_async(ingest: stratalog.Ingest, records: list[Any], tenants: int = TE
     asyncio.run(produce_all())
 
 
+def append_batches(log: stratalog.Ingest, records: list[Any], tenants: list[int]) -> None:
+    """Append the records to these tenants, in order. Neighbors of one tenant form a batch."""
+    for tenant, batch in groupby(zip(tenants, records, strict=True), key=itemgetter(0)):
+        log.collection(f"tenant {tenant}").append([record for _, record in batch])
+
+
 @contextmanager
-def cat(bench: Bench) -> Iterator[Pair]:
-    """``cat`` of 10,000 collections through the service, against the same on its directory."""
-    records = bench.records(40_000)
-    with bench.service() as (url, ingest):
-        append_async(ingest, records, len(records) // 4)
+def cat(bench: Bench, arrange: Callable[[list[int]], None] | None = None) -> Iterator[Pair]:
+    """``cat`` of 10,000 collections through the service, against the same on its directory.
+
+    The tenants take turns with single records, unless ``arrange`` changes their order.
+    """
+    records, directory = bench.records(40_000), bench.directory / "log"
+    tenants = [n % (len(records) // 4) for n in range(len(records))]
+    if arrange:
+        arrange(tenants)
+    with stratalog.Ingest.open(directory, durability="buffered") as log:
+        append_batches(log, records, tenants)
+    with bench.service() as (url, _):
         yield (
             lambda: bench.command("cat", "--log", url, "--fields", "id"),
-            lambda: bench.command("cat", "--log", bench.directory / "log", "--fields", "id"),
+            lambda: bench.command("cat", "--log", directory, "--fields", "id"),
         )
+
+
+@contextmanager
+def migrate(bench: Bench) -> Iterator[Pair]:
+    """``migrate`` of 2,000 collections with a cursor each to a directory, against ``snapshot``."""
+
+    def copy() -> None:
+        bench.command("migrate", "--from", source, "--to", next(targets), program="stratalogd")
+        (source / "MIGRATED").unlink()
+
+    records, source = bench.records(8000), bench.directory / "log"
+    targets = (bench.directory / f"copy-{n}" for n in count())
+    with stratalog.Ingest.open(source) as log:
+        for start in range(0, len(records), 4):
+            tenant = log.collection(f"tenant {start}")
+            tenant.cursor("index").advance(tenant.append(records[start : start + 4])[-1])
+    yield copy, lambda: bench.command("snapshot", "--log", source, next(targets))
+
+
+@contextmanager
+def parquet(bench: Bench) -> Iterator[Pair]:
+    """``ingest`` of a million narrow rows of Parquet, against ``append_columns``."""
+
+    def append() -> None:
+        with stratalog.Ingest.open(next(logs)) as log:
+            for batch in pyarrow.parquet.ParquetFile(file).iter_batches(10_000):
+                columns = batch.to_pydict()
+                metadatas = [{"year": year} for year in columns["year"]]
+                log.collection("a").append_columns(columns["id"], documents=columns["document"], metadatas=metadatas)
+
+    rows, file = range(round(1_000_000 * bench.scale)), bench.directory / "rows.parquet"
+    logs = (bench.directory / f"log-{n}" for n in count())
+    table = {
+        "id": [str(n) for n in rows],
+        "document": [f"Order {n}" for n in rows],
+        "year": [2000 + n % 27 for n in rows],
+    }
+    pyarrow.parquet.write_table(pyarrow.table(table), file)
+    yield lambda: bench.command("ingest", file, "--log", next(logs), "--collection", "a"), append
 
 
 @contextmanager
@@ -139,7 +194,12 @@ def remote_arrow(bench: Bench) -> Iterator[Pair]:
         yield arrow_pair(bench, remote)
 
 
-WORKLOADS = {workload.__name__: workload for workload in [cat, ingest, tasks, arrow, remote_arrow]}
+WORKLOADS = {
+    "cat": cat,
+    "cat_batches": partial(cat, arrange=list.sort),
+    "cat_random": partial(cat, arrange=random.Random(0).shuffle),
+    **{workload.__name__: workload for workload in [migrate, ingest, parquet, tasks, arrow, remote_arrow]},
+}
 
 
 def seconds(call: Callable[[], object]) -> float:

@@ -250,6 +250,10 @@ fn feeds() -> Vec<Table> {
     ];
     const INTERFACES: Names = &[
         ("`cat` of 10,000 collections through the service, against the directory", "cat"),
+        ("The same if each tenant has appended one batch", "cat_batches"),
+        ("The same if the records are in a random order", "cat_random"),
+        ("`migrate` of 2,000 collections, against `snapshot`", "migrate"),
+        ("`ingest` of a million narrow rows of Parquet, against `append_columns`", "parquet"),
         ("`ingest` of 64 tenants through the service, against `append_async`", "ingest"),
         ("`append_async` from 64 tasks, against `append` from 64 threads", "tasks"),
         ("`to_arrow` of 20,000 records, against reading Parquet", "arrow"),
