@@ -131,7 +131,9 @@ def parquet(bench: Bench) -> Iterator[Pair]:
             for batch in pyarrow.parquet.ParquetFile(file).iter_batches(10_000):
                 columns = batch.to_pydict()
                 metadatas = [{"year": year} for year in columns["year"]]
-                log.collection("a").append_columns(columns["id"], documents=columns["document"], metadatas=metadatas)
+                log.collection("a").append_columns(
+                    columns["id"], documents=columns["document"], metadatas=metadatas
+                )
 
     rows, file = range(round(1_000_000 * bench.scale)), bench.directory / "rows.parquet"
     logs = (bench.directory / f"log-{n}" for n in count())

@@ -260,8 +260,9 @@ def test_sqlite_computes_exact_distances(create, distance, dimensions):
     lengths = 10.0 ** rng.integers(-15, 15, (40, 1))
     query, *vectors = (rng.normal(size=(40, dimensions)) * lengths).astype(np.float32)
     store, collection = create(dimensions=dimensions, distance=distance), str(uuid4())
+    rows = [Row(str(n), 1, vector, None, None, {}) for n, vector in enumerate(vectors)]
     with store.open(collection) as stored:
-        stored.write(Changes([Row(str(n), 1, vector, None, None, {}) for n, vector in enumerate(vectors)], []), "1")
+        stored.write(Changes(rows, []), "position")
     a, b = np.array(vectors, float), query.astype(float)
     expected = {
         "cosine": 1 - a @ b / np.linalg.norm(a, axis=1) / np.linalg.norm(b),
