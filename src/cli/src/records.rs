@@ -256,6 +256,12 @@ impl<'a> RecordPrinter<'a> {
         self
     }
 
+    /// Leaves out this many more records at the start.
+    pub(crate) fn omitting(mut self, records: u64) -> Self {
+        self.reader.omit += records;
+        self
+    }
+
     /// Sets the records that [`check_complete`](Self::check_complete) requires.
     pub(crate) fn expecting(self, coverage: Option<Coverage>) -> Self {
         RecordPrinter { coverage, ..self }

@@ -1,6 +1,7 @@
 //! Reads the records of one collection or of all, on any backend.
 
 mod coverage;
+mod last_before;
 mod merge;
 mod pages;
 mod read_ahead;
@@ -16,6 +17,7 @@ use crate::collection::check_spelling;
 use crate::error::CliError;
 use crate::stop_signal::POLL_INTERVAL;
 pub(crate) use coverage::Coverage;
+pub(crate) use last_before::last_before;
 use merge::Merge;
 
 /// The first record to read.
@@ -43,7 +45,7 @@ impl Start {
 pub(crate) struct RecordReader {
     source: Source,
     /// The number of leading records to skip.
-    omit: u64,
+    pub(crate) omit: u64,
     /// Whether the caller waits for new records, and so also for those that a crashed writer has left hidden.
     pub(crate) follows: bool,
 }

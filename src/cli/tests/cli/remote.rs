@@ -157,6 +157,7 @@ fn commands_work(log: &str) {
     expect(&format!("cat --collection a --from {} --to {}", seq_id(3), seq_id(6)), 3..7);
     expect("cat --collection b --offset 3 --limit 2", 152..154);
     expect(&format!("cat --since {} --until {}", time(150), time(160)), 150..160);
+    expect(&format!("tail -n 3 --until {}", time(160)), 157..160);
     cli("cat --from 9000000000000000").fails_with(1, "not in the history");
     cli("cat --collection b --from 9000000000000000").fails_with(1, "not in the history");
     expect("cat --collection b --to 1000", 0..0);

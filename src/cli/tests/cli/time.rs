@@ -47,10 +47,16 @@ fn since_and_until_select_time_range() {
         query("tail --collection a --since 2026-11-30T12:57:00Z --until 2026-11-30T13:00:00Z"),
         [58, 59]
     );
+    assert_eq!(query("tail --until 2026-11-30T12:45:00Z"), all[34..44]);
+    assert_eq!(query("tail --until 2026-11-30T12:04:00Z"), [1, 2, 3]);
+    assert_eq!(query("tail -n 2 --collection b --until 2026-11-30T12:30:00Z"), [24, 27]);
+    assert_eq!(query("tail -n 2 --until 2099-01-01T00:00:00Z"), [59, 60]);
     assert_eq!(query("subscribe --until-idle 1ms --collection b --since 2026-11-30T12:55:00Z"), [57, 60]);
     for empty_query in [
         "cat --since 2026-11-30T13:00:01Z",
         "cat --until 2026-11-30T12:00:00Z",
+        "tail --until 2026-11-30T12:00:00Z",
+        "tail -n 0 --until 2026-11-30T12:30:00Z",
         "tail --since 2099-01-01T00:00:00Z",
     ] {
         assert_eq!(query(empty_query), [0; 0], "{empty_query}");
