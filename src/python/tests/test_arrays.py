@@ -160,6 +160,13 @@ def test_arrow_metadata_has_the_values_of_each_record(ingest: Ingest) -> None:
     assert json.dumps(found, sort_keys=True) == json.dumps([value for _, value in cases], sort_keys=True)
 
 
+def test_arrow_metadata_has_one_style(ingest: Ingest) -> None:
+    notes = ingest.collection("notes")
+    notes.append([{"id": "a", "metadata": {"a": value, "b": "é"}} for value in ([1], [])])
+    (records,) = notes.read_batches()
+    assert records.to_arrow()["metadata"].to_pylist() == ['{"a":[1],"b":"é"}', '{"a":[],"b":"é"}']
+
+
 @pytest.mark.parametrize(
     ("vectors", "number"),
     [

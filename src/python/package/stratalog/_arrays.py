@@ -33,7 +33,11 @@ _NANOSECONDS = {
     "ns": 1,
 }
 _ENCODER = json.JSONEncoder(
-    default=lambda vector: {"#type": "sparse_vector"} | asdict(vector), check_circular=False, allow_nan=False
+    default=lambda vector: {"#type": "sparse_vector"} | asdict(vector),
+    check_circular=False,
+    allow_nan=False,
+    ensure_ascii=False,
+    separators=(",", ":"),
 )
 _PART_ROWS = 64
 _CHUNK_ROWS = 16_384
