@@ -357,7 +357,7 @@ def test_suggested_option_is_quoted(value):
 def test_resume_after_fixing_a_row():
     ids = [str(n) for n in range(250)]
     write({"id": ids[:230] + [None] * 20})
-    run(f"{INGEST} --load-id a", 3)
+    run(f"{INGEST} --load-id a --batch 100", 3)
     write({"id": ids}, row_group_size=70)
     Path("more.jsonl").write_text('{"id":"last","operation":"ADD"}')
     summary = json.loads(run(f"{INGEST} more.jsonl --load-id a --json"))
