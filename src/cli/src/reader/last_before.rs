@@ -17,7 +17,11 @@ pub(crate) fn last_before(
     count: u64,
     until: i64,
 ) -> Result<(Start, u64), CliError> {
-    let open = |time| RecordReader::open(log, stream, Start::Time(time), None);
+    // Whether a crashed writer's hidden records are an error is for the caller's reader to decide.
+    let open = |time| {
+        RecordReader::open(log, stream, Start::Time(time), None)
+            .map(|reader| RecordReader { follows: true, ..reader })
+    };
     if next_readable(&mut open(until)?)?.is_none() {
         return Ok((Start::Last(count), 0));
     }

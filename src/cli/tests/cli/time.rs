@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::sync::Arc;
 use std::time::Duration;
 
+use stratalog::ingest::IngestOptions;
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Maintenance, Options, Retention, SeqId, StreamId};
 use testkit::clock::Clock;
@@ -80,6 +81,26 @@ fn tail_exits_at_until_time() {
     let mut tail = start(&format!("tail --dir {dir} -f --since 1h --until {until}"));
     assert_eq!(BufReader::new(tail.stdout.take().unwrap()).lines().count(), 3);
     assert!(tail.wait().unwrap().success());
+}
+
+#[test]
+fn tail_until_waits_for_the_recovery_of_a_crashed_writer() {
+    let tmp = TestDir::new();
+    // Without maintenance, nothing confirms the last commit.
+    let log =
+        IngestOptions::new().log(Options::new().maintenance(Maintenance::Caller)).open(tmp.path("live"));
+    let log = log.unwrap();
+    append_lines(&log, "a", &numbered(0..1));
+    append_lines(&log, "a", &numbered(1..2));
+    copy_dir(&tmp.path("live"), &tmp.path("crashed"));
+    let dir = tmp.arg("crashed");
+    let mut tail = start(&format!("tail --dir {dir} -f --until 2099-01-01T00:00:00Z"));
+    let lines = stdout_lines(&mut tail);
+    expect_record(&lines, "r0");
+    run(&format!("recover --dir {dir}")).success();
+    expect_record(&lines, "r1");
+    tail.kill().unwrap();
+    tail.wait().unwrap();
 }
 
 #[test]
