@@ -96,7 +96,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", requires = "collection")]
     #[arg(value_parser = parse::positive, allow_negative_numbers = true)]
     first_log_offset: Option<u64>,
-    /// Maximum number of records per batch; by default, a batch ends once it has both 100 records and 256 KiB of input
+    /// Maximum number of records per batch; defaults to 100, or to about 256 KiB of input if that is more
     #[arg(long, value_name = "N")]
     #[arg(value_parser = parse::number_in(1..=1_048_576), allow_negative_numbers = true)]
     batch: Option<u32>,
