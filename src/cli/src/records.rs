@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
-use stratalog::ingest::{Envelope, Ingest, OperationRecord, RecordView, write_line};
+use stratalog::ingest::{Embedding, Envelope, Ingest, OperationRecord, RecordView, write_line};
 use stratalog::{Error, Record, SeqId, StreamId, StreamName};
 
 use crate::collection::{self, Names};
@@ -82,7 +82,7 @@ impl RecordFormatter {
         &mut self,
         stream: StreamId,
         seq_id: SeqId,
-        row: &OperationRecord,
+        row: OperationRecord,
     ) -> Result<&[u8], CliError> {
         self.start_line(stream);
         self.write_operation(Envelope::new().seq_id(seq_id), row, None)
@@ -101,19 +101,28 @@ impl RecordFormatter {
     fn write_decoded(&mut self, record: &Record) -> Result<(), Box<dyn std::error::Error>> {
         let view = RecordView::decode(record.payload.clone())?;
         let envelope = Envelope::new().seq_id(record.seq_id).log_offset(record.log_offset);
-        self.write_operation(envelope, &view.to_record(), Some(record.unix_micros))
+        self.write_operation(envelope, view.to_record(), Some(record.unix_micros))
     }
 
     fn write_operation(
         &mut self,
         envelope: Envelope<'_>,
-        record: &OperationRecord,
+        mut record: OperationRecord,
         unix_micros: Option<i64>,
     ) -> Result<(), Box<dyn std::error::Error>> {
+        // Formatting the numbers takes most of the time. The embedding itself stays, because `encoding` depends on it.
+        if matches!(&self.format, Format::Fields(fields) if !fields.iter().any(|field| field == "embedding"))
+        {
+            match &mut record.embedding {
+                Some(Embedding::F32(values)) => values.clear(),
+                Some(Embedding::I32(values)) => values.clear(),
+                _ => {}
+            }
+        }
         write_line(
             &mut self.line,
             envelope.collection(self.stream_name.as_str()).unix_micros(unix_micros),
-            record,
+            &record,
         )?;
         if let Format::Fields(fields) = &self.format {
             self.line = select_fields(&self.line, fields, unix_micros)?;
@@ -138,12 +147,12 @@ impl RecordFormatter {
 
 /// Reduces a line of JSON to those of `fields` that it has, in their order.
 fn select_fields(line: &[u8], fields: &[String], unix_micros: Option<i64>) -> serde_json::Result<Vec<u8>> {
-    let mut values: HashMap<String, Box<RawValue>> = serde_json::from_slice(line)?;
-    if let Some(unix_micros) = unix_micros {
-        values.insert(TIME.to_owned(), to_raw_value(&utc(unix_micros))?);
-    }
+    let mut values: HashMap<&str, &RawValue> = serde_json::from_slice(line)?;
+    let unix_micros = unix_micros.filter(|_| fields.iter().any(|field| field == TIME));
+    let time = unix_micros.map(|micros| to_raw_value(&utc(micros))).transpose()?;
+    values.extend(time.as_deref().map(|time| (TIME, time)));
     let members: Vec<_> =
-        fields.iter().filter_map(|name| Some(format!("\"{name}\":{}", values.get(name)?))).collect();
+        fields.iter().filter_map(|name| Some(format!("\"{name}\":{}", values.get(name.as_str())?))).collect();
     Ok(format!("{{{}}}\n", members.join(",")).into_bytes())
 }
 

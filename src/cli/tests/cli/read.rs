@@ -269,6 +269,26 @@ fn output_fields_can_be_selected() {
 }
 
 #[test]
+fn selected_fields_equal_those_of_the_whole_record() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 3);
+    for (name, record) in [
+        ("floats", r#"{"id":"f","embedding":[0.5,2.0]}"#),
+        ("integers", r#"{"id":"i","encoding":"INT32","embedding":[1,2]}"#),
+    ] {
+        run_with(&format!("ingest --log {dir} --collection {name}"), record.as_bytes()).success();
+        for command in ["cat", "cat --rows"] {
+            let print = |options| run(&format!("{command} --dir {dir} --collection {name} {options}")).json();
+            let whole = print("");
+            assert_eq!(print("--fields embedding")["embedding"], whole["embedding"]);
+            let short = print("--no-embedding");
+            assert_eq!((&short["id"], &short["encoding"]), (&whole["id"], &whole["encoding"]));
+            assert_eq!(short.get("embedding"), None);
+        }
+    }
+}
+
+#[test]
 fn output_uses_collection_names() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 9);
