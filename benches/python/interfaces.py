@@ -87,7 +87,9 @@ def append_batches(log: stratalog.Ingest, records: list[Any], tenants: list[int]
 
 
 @contextmanager
-def cat(bench: Bench, arrange: Callable[[list[int]], None] | None = None) -> Iterator[Pair]:
+def cat(
+    bench: Bench, arrange: Callable[[list[int]], None] | None = None, options: tuple[str, ...] = ()
+) -> Iterator[Pair]:
     """``cat`` of 10,000 collections through the service, against the same on its directory.
 
     The tenants take turns with single records, unless ``arrange`` changes their order.
@@ -99,10 +101,8 @@ def cat(bench: Bench, arrange: Callable[[list[int]], None] | None = None) -> Ite
     with stratalog.Ingest.open(directory, durability="buffered") as log:
         append_batches(log, records, tenants)
     with bench.service() as (url, _):
-        yield (
-            lambda: bench.command("cat", "--log", url, "--fields", "id"),
-            lambda: bench.command("cat", "--log", directory, "--fields", "id"),
-        )
+        command = partial(bench.command, "cat", *options, "--log")
+        yield partial(command, url), partial(command, directory)
 
 
 @contextmanager
@@ -200,6 +200,7 @@ WORKLOADS = {
     "cat": cat,
     "cat_batches": partial(cat, arrange=list.sort),
     "cat_random": partial(cat, arrange=random.Random(0).shuffle),
+    "cat_ids": partial(cat, options=("--fields", "id")),
     **{workload.__name__: workload for workload in [migrate, ingest, parquet, tasks, arrow, remote_arrow]},
 }
 
