@@ -252,7 +252,7 @@ fn feeds() -> Vec<Table> {
         ("`cat` of 10,000 collections through the service, against the directory", "cat"),
         ("The same if each tenant has appended one batch", "cat_batches"),
         ("The same if the records are in a random order", "cat_random"),
-        ("The first with `--fields id`", "cat_ids"),
+        ("`cat --fields id` through the service, against the directory", "cat_ids"),
         ("`migrate` of 2,000 collections, against `snapshot`", "migrate"),
         ("`ingest` of a million narrow rows of Parquet, against `append_columns`", "parquet"),
         ("`ingest` of 64 tenants through the service, against `append_async`", "ingest"),
