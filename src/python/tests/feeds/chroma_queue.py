@@ -142,7 +142,8 @@ def test_readers_do_not_write(pipeline, create, ingest, layout):
     before = query(pipeline, "select max(seq_id) from embeddings_queue")
 
     assert [row.id for row in create(**layout).get("acme", ["old"])] == ["old"]
-    assert {match.id for match in create(**layout).search("acme", "one" if layout else embedding(1))} == {"old"}
+    matches = create(**layout).search("acme", "one" if layout else embedding(1))
+    assert {match.id for match in matches} == {"old"}
     with create(**layout).open(str(acme.id)) as stored:
         assert [row.id for row in stored.read(["old"])] == ["old"]
     # Without a fingerprint, this reads the label's position and then a row.
