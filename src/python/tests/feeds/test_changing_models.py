@@ -70,6 +70,21 @@ def test_search_notices_a_redeployed_model_within_a_minute(create, ingest, monke
     assert searcher.search("acme", "text 1")[0].id == "1"
 
 
+@pytest.mark.parametrize("names", [("first", "second"), ("second", "first")], ids=" to ".join)
+@pytest.mark.parametrize("requests", [1, 2])
+def test_table_never_gets_the_fingerprint_of_a_model_that_has_not_filled_it(create, ingest, names, requests):
+    def embed(texts):
+        sent.append(texts)
+        return model(names[len(sent) > requests])(texts)
+
+    sent = []
+    fill(ingest, create(embed=model("first")))
+    remove_fingerprint(create())
+    with pytest.raises(InvalidArgumentError, match="another model has computed"):
+        ingest.feed(create(embed=embed), "cursor").unsubscribe()
+    fill(ingest, create(embed=model("first")), "zenith")
+
+
 def with_model(plain, name):
     return WithEmbeddings(plain, model(name, dimensions=3), dimensions=3)
 

@@ -159,20 +159,17 @@ class ModelCheck:
         # From then on, each call of the model passes through `check_sentence`.
         if is_feed and (self._is_accepted or self._fingerprint == self._expected):
             return None
-        if sample is not None and sample.text is not None and sample.vector is not None:
-            if refusal := self._find_other_split(sample):
-                return refusal
-            own = self._vector_of(sample.text, is_wanted)
-            if not self._is_near(sample.vector, sketch(own) if sample.fingerprint else own):
-                return (
-                    f"another model has computed the embeddings in {self._table.name()}; pass the embed that has "
-                    f"filled it, {_NEW_TABLE}"
-                )
+        if refusal := self._compare_with(sample, is_wanted):
+            return refusal
         if sample is not None and sample.fingerprint:
             self._expected = sample.fingerprint
         # Accepting the producers' rows for a search says nothing about a feed.
         elif (is_feed or sample is not None) and not (self._is_accepted or self.find_other_layout()):
-            self._expected = encode(self._vector_of(SENTENCE, is_wanted), self._is_split)
+            sentence = self._vector_of(SENTENCE, is_wanted)
+            # The model may have been redeployed since it has embedded the sample.
+            if refusal := self._compare_with(sample, is_wanted):
+                return refusal
+            self._expected = encode(sentence, self._is_split)
             self._is_accepted = self._sample is sample
         return None
 
@@ -207,6 +204,19 @@ class ModelCheck:
                 f"cannot tell which model has filled {self._table.name()}: {sample}"
             ) from sample
         return sample
+
+    def _compare_with(self, sample: Sample | None, is_wanted: Callable[[], bool]) -> str | None:
+        if sample is None or sample.text is None or sample.vector is None:
+            return None
+        if refusal := self._find_other_split(sample):
+            return refusal
+        own = self._vector_of(sample.text, is_wanted)
+        if self._is_near(sample.vector, sketch(own) if sample.fingerprint else own):
+            return None
+        return (
+            f"another model has computed the embeddings in {self._table.name()}; pass the embed that has "
+            f"filled it, {_NEW_TABLE}"
+        )
 
     def _find_other_split(self, sample: Sample) -> str | None:
         if sample.is_split == self._is_split:
@@ -271,7 +281,11 @@ class ModelCheck:
 
         def run() -> None:
             try:
-                own.set_result(self._embed([text])[0])
+                [vector] = self._embed([text])
+                # A sample's older vector cannot vouch for the model that has embedded the sentence.
+                with self._calls_lock:
+                    self._calls = {key: call for key, call in self._calls.items() if key in (text, SENTENCE)}
+                own.set_result(vector)
             except PermanentError as error:  # No record is to blame.
                 own.set_exception(
                     InvalidArgumentError(f"the model has refused the text that identifies it: {error}")
@@ -285,8 +299,7 @@ class ModelCheck:
             if time.monotonic() < start + lifetime and not (call.done() and call.exception()):
                 return call, False
             threading.Thread(target=run, name="stratalog-model", daemon=True).start()
-            kept = {key: value for key, value in self._calls.items() if SENTENCE in (key, text)}
-            self._calls = kept | {text: (own, time.monotonic())}
+            self._calls[text] = own, time.monotonic()
         return own, True
 
     def _is_near(self, stored: Vector, own: Vector) -> bool:
