@@ -292,6 +292,25 @@ def test_correct_store_passes_and_is_left_as_it_was() -> None:
     assert [row for rows in store.rows.values() for row in rows.values()] == [row]
 
 
+def test_store_may_rely_on_a_block_that_writes_to_start_with_position() -> None:
+    class Ordered(Rows):
+        first_call = ""
+
+        def position(self) -> str | None:
+            self.first_call = self.first_call or "position"
+            return super().position()
+
+        def read(self, ids: list[str]) -> list[Row]:
+            self.first_call = self.first_call or "read"
+            return super().read(ids)
+
+        def write(self, changes: Changes, position: str) -> None:
+            assert self.first_call == "position"
+            super().write(changes, position)
+
+    check_store(Memory(Ordered), DIMENSIONS)
+
+
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.__name__)
 def test_mistake_is_named(mistake: Any) -> None:
     with pytest.raises(AssertionError) as raised:
