@@ -15,7 +15,7 @@ use crate::{collection, parse};
 /// Fork a collection. Unless the service stores the log in PostgreSQL, no records are copied.
 ///
 /// The new collection inherits the source's records, SeqIds and log offsets. After that, the two are independent:
-/// purging or deleting one does not affect the other. It gets a copy of each cursor, which starts at its first record.
+/// purging or deleting one does not affect the other. The source's consumers receive it from its first record.
 ///
 /// On a directory, this command takes the write lock.
 #[derive(Debug, clap::Args)]
