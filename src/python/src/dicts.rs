@@ -47,21 +47,21 @@ impl Dicts {
 
     /// Fails if the batch has keys whose meaning its caller has to give.
     pub(crate) fn check(&self) -> PyResult<()> {
-        let problem = match self.0.survey.objection() {
+        const ADVICE: &str = r#"rename the key to "embedding" or "document", or move it into "metadata""#;
+        let message = match self.0.survey.objection() {
             None => return Ok(()),
             Some(Objection::Vectors(name)) => {
-                format!("no record has an embedding, but {name:?} has lists of floats")
+                format!("no record has an embedding, but {name:?} has lists of floats; {ADVICE}")
             }
             Some(Objection::NoContent(names)) => {
                 let names = &names[..names.len().min(10)];
                 format!(
-                    "the records have neither an embedding nor a document, so no search would find them, but they have {names:?}"
+                    "the records have neither an embedding nor a document, so no search would find them, but they have {names:?}; \
+                     {ADVICE}. To change only the metadata of a row, add \"operation\": \"update\""
                 )
             }
         };
-        Err(invalid_argument(format!(
-            "records: {problem}; rename the key to \"embedding\" or \"document\", or move it into \"metadata\""
-        )))
+        Err(invalid_argument(format!("records: {message}")))
     }
 }
 

@@ -230,6 +230,7 @@ def test_other_keys_and_nested_dicts_become_metadata(notes):
     ("record", "message"),
     [
         ({"text": "words"}, "neither an embedding nor a document"),
+        ({"readers": ["alice"]}, 'add "operation": "update"'),
         ({"document": "words", "vector": [0.5]}, '"vector" has lists of floats'),
         ({"document": "words", "embeding": [1]}, 'did you mean "embedding"'),
         ({"document": "words", "Operation": "delete"}, 'did you mean "operation"'),
