@@ -53,6 +53,7 @@ _BLANK = f"collection is null and position is null and key != '{_GUARD}'"
 _MAX_COMMIT_ATTEMPTS = 5
 _OVERTAKEN = re.compile("Divide by zero|Retryable commit conflict|Incompatible transaction")
 """The errors of a guard that has changed, and those of a table or an index that another process is creating too."""
+_MISSING_FILE = "lance error: Not found:"
 
 
 class LanceDB(GroupedStore):
@@ -75,7 +76,7 @@ class LanceDB(GroupedStore):
         database: The result of ``lancedb.connect``.
 
     Raises:
-        RepairError: Here or in any method, if a power cut has interrupted a commit. The message says which file to remove.
+        RepairError: Here or in any method, if a power cut has interrupted a commit, or a file is missing. The message says what to do.
 
     ``VectorStore`` describes the other arguments.
     """
@@ -139,11 +140,16 @@ class LanceDB(GroupedStore):
         version = table.version
         try:
             return query(table)
-        except Exception:
+        except Exception as error:
             if (table := self._open_table()) is None:
                 return []
             if table.version == version:
-                raise
+                if _MISSING_FILE not in str(error):
+                    raise
+                raise RepairError(
+                    f"{self._title} lacks a file, as when its directory is lost during a commit; restore a backup of the "
+                    "table, or call drop, and the feed then fills it from the log"
+                ) from error
         return query(table)
 
     def _maintain(self) -> None:
