@@ -53,7 +53,7 @@ _BLANK = f"collection is null and position is null and key != '{_GUARD}'"
 _MAX_COMMIT_ATTEMPTS = 5
 _OVERTAKEN = re.compile("Divide by zero|Retryable commit conflict|Incompatible transaction")
 """The errors of a guard that has changed, and those of a table or an index that another process is creating too."""
-_MISSING_FILE = "lance error: Not found:"
+_MISSING_FILE = re.compile(r"Not found: .*\.lance/")
 
 
 class LanceDB(GroupedStore):
@@ -144,7 +144,7 @@ class LanceDB(GroupedStore):
             if (table := self._open_table()) is None:
                 return []
             if table.version == version:
-                if _MISSING_FILE not in str(error):
+                if not _MISSING_FILE.search(str(error)):
                     raise
                 raise RepairError(
                     f"{self._title} lacks a file, as when its directory is lost during a commit; restore a backup of the "
