@@ -148,7 +148,8 @@ class LanceDB(GroupedStore):
                     raise
                 raise RepairError(
                     f"{self._title} lacks a file, as when its directory is lost during a commit; restore a backup of the "
-                    "table, or call drop, and the feed then fills it from the log"
+                    "table. Call drop only if the log can fill it again, because the table has the only copy of the records "
+                    "that purge=True or retention has removed"
                 ) from error
         return query(table)
 
